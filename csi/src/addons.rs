@@ -1,8 +1,8 @@
-//! The CSI-Addons identity service: lists the operations that this process supports. Cairn has no volume replication and no
-//! key rotation.
+//! The CSI-Addons identity service: lists the operations that this process supports. Cairn has no volume replication.
 
 use cairn_proto::csi_addons::identity::capability::{
-    NetworkFence, ReclaimSpace, Service, Type, VolumeGroup, network_fence, reclaim_space, service, volume_group,
+    EncryptionKeyRotation, NetworkFence, ReclaimSpace, Service, Type, VolumeGroup, encryption_key_rotation,
+    network_fence, reclaim_space, service, volume_group,
 };
 use cairn_proto::csi_addons::identity::identity_server::Identity;
 use cairn_proto::csi_addons::identity::{
@@ -36,6 +36,9 @@ fn of_node() -> Vec<Type> {
         Type::Service(Service { r#type: service::Type::NodeService.into() }),
         Type::ReclaimSpace(ReclaimSpace { r#type: reclaim_space::Type::Online.into() }),
         Type::NetworkFence(NetworkFence { r#type: network_fence::Type::GetClientsToFence.into() }),
+        Type::EncryptionKeyRotation(EncryptionKeyRotation {
+            r#type: encryption_key_rotation::Type::Encryptionkeyrotation.into(),
+        }),
     ]
 }
 

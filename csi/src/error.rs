@@ -8,6 +8,7 @@ use tonic::{Code, Status};
 use crate::capability::CapabilityError;
 use crate::capacity::CapacityError;
 use crate::controller::{DepthError, MoveError, PoolError, ReclaimError, SectorError};
+use crate::keys::EncryptionError;
 use crate::node::NodeError;
 use crate::parameters::ParameterError;
 use crate::snapshot_metadata::MetadataError;
@@ -75,6 +76,8 @@ pub(crate) enum CsiError {
     Sector(#[from] SectorError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
 }
 
 impl CsiError {
@@ -121,6 +124,7 @@ impl CsiError {
             Self::Depth(error) => error.code(),
             Self::Sector(_) => Code::InvalidArgument,
             Self::Metadata(error) => error.code(),
+            Self::Encryption(error) => error.code(),
         }
     }
 }

@@ -3,11 +3,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use cairn_keys::Provider;
 use cairn_types::map::{FailureDomain, UnknownFailureDomain};
 use cairn_units::{LargestUnit, parse_seconds, parse_size};
 
 /// The parameters of a StorageClass.
-const KNOWN: &str = "pool, replicas, failureDomain, deviceClass, deleteRetention, sectorSize, freezeFilesystem";
+const KNOWN: &str =
+    "pool, replicas, failureDomain, deviceClass, deleteRetention, sectorSize, freezeFilesystem, encryption";
 /// Whether a mounted filesystem is frozen for a snapshot or clone. All classes that take snapshots have it.
 const FREEZE: &str = "freezeFilesystem";
 /// The parameters of a VolumeAttributesClass.
@@ -60,6 +62,8 @@ pub(crate) struct Parameters {
     pub(crate) sector_size: Option<u32>,
     /// A volume is cloned without freezing its filesystem.
     pub(crate) skip_freeze: bool,
+    /// The provider that wraps the volume's data key. Default: the volume is not encrypted.
+    pub(crate) encryption: Option<Provider>,
     /// Labels for the volume, which name its claim.
     pub(crate) labels: BTreeMap<String, String>,
 }
@@ -106,6 +110,8 @@ pub(crate) enum ParameterError {
     Freeze(String),
     #[error("the StorageClass parameter `sectorSize` is `{}`; write \"512\" or \"4096\"", .0.escape_debug())]
     SectorSize(String),
+    #[error("the StorageClass parameter `encryption` is `{}`; write secret or vault, or leave it out", .0.escape_debug())]
+    Encryption(String),
     #[error("the {class} parameter `{}` is unknown; there are none", name.escape_debug())]
     Class { class: &'static str, name: String },
     #[error(
@@ -165,6 +171,9 @@ impl Parameters {
                 name if parsed.placement.take(name, value)? => {}
                 "deleteRetention" => parsed.retention_s = Some(period(value)?),
                 "sectorSize" => parsed.sector_size = Some(sector_size(value)?),
+                "encryption" => {
+                    parsed.encryption = Some(value.parse().map_err(|_| ParameterError::Encryption(value.clone()))?)
+                }
                 FREEZE => parsed.skip_freeze = skip_freeze(value)?,
                 name => match name.strip_prefix(KUBERNETES) {
                     Some("pvc/name" | "pvc/namespace" | "pv/name") => {
@@ -226,6 +235,7 @@ mod tests {
             ("deleteRetention", "24h"),
             ("sectorSize", "512"),
             ("freezeFilesystem", "false"),
+            ("encryption", "vault"),
             ("csi.storage.k8s.io/fstype", "ext4"),
             ("csi.storage.k8s.io/pvc/name", "data"),
         ]);
@@ -240,6 +250,7 @@ mod tests {
             retention_s: Some(86_400),
             sector_size: Some(512),
             skip_freeze: true,
+            encryption: Some(Provider::Vault),
         };
         assert_eq!(parsed, Ok(expected));
         assert_eq!(parse(&[]), Ok(Parameters::default()));
@@ -274,6 +285,10 @@ mod tests {
             r#"the StorageClass parameter `sectorSize` is `1024`; write "512" or "4096""#,
         );
         refused(&[("freezeFilesystem", "no")], r#"the parameter `freezeFilesystem` is `no`; write "true" or "false""#);
+        refused(
+            &[("encryption", "true")],
+            "the StorageClass parameter `encryption` is `true`; write secret or vault, or leave it out",
+        );
         assert_eq!(parse(&[("pool", "")]).unwrap_err(), ParameterError::Empty("pool".into()).to_string());
     }
 

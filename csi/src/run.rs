@@ -9,6 +9,7 @@ use cairn_proto::csi::group_controller_server::GroupControllerServer;
 use cairn_proto::csi::identity_server::IdentityServer;
 use cairn_proto::csi::node_server::NodeServer;
 use cairn_proto::csi::snapshot_metadata_server::SnapshotMetadataServer;
+use cairn_proto::csi_addons::encryptionkeyrotation::encryption_key_rotation_controller_server as rotation_server;
 use cairn_proto::csi_addons::fence::fence_controller_server::FenceControllerServer;
 use cairn_proto::csi_addons::identity::identity_server::IdentityServer as AddonsServer;
 use cairn_proto::csi_addons::reclaimspace::reclaim_space_controller_server::ReclaimSpaceControllerServer;
@@ -29,8 +30,10 @@ use crate::authority::with_valid_authority;
 use crate::controller::{ControllerService, FenceService, GroupService};
 use crate::health::Health;
 use crate::identity::IdentityService;
+use crate::keys::KeySource;
 use crate::node::NodeService;
 use crate::registration::Registration;
+use crate::rotation::RotationService;
 use crate::snapshot_metadata::SnapshotMetadataService;
 use crate::socket::listen_private;
 
@@ -70,6 +73,8 @@ pub struct Config {
     pub mode: Mode,
     /// How often the node plugin trims each mounted filesystem; zero turns it off.
     pub trim_interval: std::time::Duration,
+    /// The key file or mounted Secret for encrypted volumes whose calls have no secrets. It is read on each use.
+    pub key_file: Option<PathBuf>,
 }
 
 /// Why the driver ended.
@@ -170,7 +175,11 @@ fn services(config: &Config) -> Result<(Router, Option<ControllerService>, Optio
         Mode::Node if config.meta.is_empty() => None,
         _ => Some(MetaClient::new(&config.meta)?),
     };
-    let controller = meta.clone().filter(|_| config.mode != Mode::Node).map(ControllerService::new);
+    let keys = KeySource::new(config.key_file.clone());
+    let rotation = RotationService { meta: meta.clone(), keys: keys.clone() };
+    router = router.add_service(rotation_server::EncryptionKeyRotationControllerServer::new(rotation));
+    let controller =
+        meta.clone().filter(|_| config.mode != Mode::Node).map(|meta| ControllerService::new(meta, keys.clone()));
     if let (Some(controller), Some(meta)) = (controller.clone(), &meta) {
         router = router
             .add_service(GroupControllerServer::new(GroupService::beside(&controller)))
@@ -179,7 +188,7 @@ fn services(config: &Config) -> Result<(Router, Option<ControllerService>, Optio
             .add_service(ControllerServer::new(controller))
             .add_service(SnapshotMetadataServer::new(SnapshotMetadataService::new(meta.clone())));
     }
-    let service = || NodeService::new(config.node.clone(), config.attach.clone(), meta);
+    let service = || NodeService::new(config.node.clone(), config.attach.clone(), meta, keys);
     let node = (config.mode != Mode::Controller).then(service);
     if let Some(node) = node.clone() {
         router = router.add_service(ReclaimSpaceNodeServer::new(node.clone())).add_service(NodeServer::new(node));

@@ -28,6 +28,7 @@ mod sim;
 mod suite;
 mod tidy;
 mod tools;
+mod vault;
 mod vm;
 
 use clap::{Parser, Subcommand};
@@ -70,6 +71,8 @@ enum Task {
     Compat(compat::Options),
     /// Write the golden clusters of a build (by default this checkout's) into tests/golden.
     Golden(golden::Options),
+    /// Test the Vault key provider against a real Vault server.
+    Vault,
     /// Benchmark the data path, optionally against a real Ceph cluster.
     Bench(bench::Options),
     /// Run csi-sanity, the Kubernetes CSI project's test suite, against the driver.
@@ -111,6 +114,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Faults(options) => faults::run(&options),
         Task::Compat(options) => compat::run(&options),
         Task::Golden(options) => golden::run(&options),
+        Task::Vault => vault::run(),
         Task::Bench(options) => bench::run(&options),
         Task::Conformance(options) => conformance::run(&options),
         Task::Sidecars(options) => sidecars::run(&options),

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::background::{self, Job};
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
-use crate::{bench, compat, conformance, demo, kubernetes, package, tools};
+use crate::{bench, compat, conformance, demo, kubernetes, package, tools, vault};
 
 /// Seeds of the simulation in the short and in the full form, and what the full form may take on an idle machine.
 const SHORT_SEEDS: &str = "100";
@@ -62,6 +62,7 @@ pub(crate) fn run(options: &Options, mut background: Vec<Job>) -> Result<()> {
     }
     bench::short()?;
     if options.full {
+        vault::if_installable()?;
         // Only here: both need a build of release 0.1.0.
         return compat::run(&compat::Options::for_suite(options.release)).and(kubernetes::full());
     }

@@ -34,7 +34,7 @@ impl Tool {
         }
         println!("{name} {version} is missing; installing it into {}", prefix.display());
         if let Some(micromamba) = find_program("micromamba") {
-            match self.install_package(&micromamba, &prefix) {
+            match install_package(&micromamba, &prefix, name, version) {
                 Ok(()) => return Ok(program),
                 Err(error) => println!("{error:#}; compiling it instead"),
             }
@@ -44,10 +44,11 @@ impl Tool {
             .with_context(|| format!("cannot install {name}; check that cargo can reach its registry"))?;
         Ok(program)
     }
+}
 
-    fn install_package(&self, micromamba: &Path, prefix: &Path) -> Result<()> {
-        let mut create = Command::new(micromamba);
-        create.args(["create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge", "--prefix"]);
-        run(create.arg(prefix).arg(format!("{}={}", self.name, self.version)))
-    }
+/// Installs a conda-forge package into `prefix`.
+pub(crate) fn install_package(micromamba: &Path, prefix: &Path, name: &str, version: &str) -> Result<()> {
+    let mut create = Command::new(micromamba);
+    create.args(["create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge", "--prefix"]);
+    run(create.arg(prefix).arg(format!("{name}={version}")))
 }

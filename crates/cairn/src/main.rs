@@ -31,8 +31,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::admin::{
-    Gc, GroupVerb, HealthVerb, MetaVerb, NodeVerb, OsdVerb, PgVerb, PoolVerb, SnapshotVerb, Target, TrashVerb,
-    VolumeGroupVerb, VolumeVerb,
+    Gc, GroupVerb, HealthVerb, KeyFile, KeyVerb, MetaVerb, NodeVerb, OsdVerb, PgVerb, PoolVerb, SnapshotVerb, Target,
+    TrashVerb, VolumeGroupVerb, VolumeVerb,
 };
 use crate::failure::{Code, Failure, Outcome};
 
@@ -100,6 +100,15 @@ enum Verb {
     Volume {
         #[command(subcommand)]
         verb: VolumeVerb,
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        keys: KeyFile,
+    },
+    /// Manage the keys of encrypted volumes.
+    Key {
+        #[command(subcommand)]
+        verb: KeyVerb,
         #[command(flatten)]
         target: Target,
     },
@@ -281,7 +290,8 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Upgrade { verb, target } => upgrade::run(verb, &target).await,
         Verb::Status { wait, target } => admin::status(&target, wait).await,
         Verb::Health { verb, target } => admin::health(verb, &target).await,
-        Verb::Volume { verb, target } => admin::volume(verb, &target).await,
+        Verb::Volume { verb, target, keys } => admin::volume(verb, &target, &keys).await,
+        Verb::Key { verb, target } => admin::key(verb, &target).await,
         Verb::Snapshot { verb, target } => admin::snapshot(verb, &target).await,
         Verb::SnapshotGroup { verb, target } => admin::snapshot_group(verb, &target).await,
         Verb::VolumeGroup { verb, target } => admin::volume_group(verb, &target).await,

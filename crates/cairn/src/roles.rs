@@ -234,6 +234,9 @@ pub(crate) struct Csi {
     /// Interval at which the node service trims each mounted filesystem, such as 12h or 7d; 0 turns it off.
     #[arg(long, env = "CAIRN_TRIM_INTERVAL", default_value = "24h", value_parser = trim_interval)]
     trim_interval: u64,
+    /// Key file, or mounted Secret, for encrypted volumes whose StorageClass names no Secret. It is read on each use.
+    #[arg(long, env = "CAIRN_KEY_FILE", value_name = "PATH")]
+    key_file: Option<PathBuf>,
 }
 
 fn trim_interval(text: &str) -> Result<u64, String> {
@@ -479,6 +482,7 @@ async fn csi(flags: Csi, stop: CancellationToken) -> Result<(), cairn_csi::Error
         registration_dir: flags.registration_dir,
         health: flags.health,
         trim_interval: std::time::Duration::from_secs(flags.trim_interval),
+        key_file: flags.key_file,
         mode: match flags.mode {
             CsiMode::Controller => cairn_csi::Mode::Controller,
             CsiMode::Node => cairn_csi::Mode::Node,

@@ -4,7 +4,10 @@
 use std::path::{Path, PathBuf};
 
 /// Packages whose messages may carry secrets.
-const SENSITIVE_PACKAGES: [&str; 4] = ["csi.v1", "reclaimspace", "fence", "volumegroup"];
+const SENSITIVE_PACKAGES: [&str; 6] =
+    ["csi.v1", "reclaimspace", "fence", "volumegroup", "encryptionkeyrotation", "cairn.attach.v1"];
+/// Names of the fields that hold them.
+const SECRET_FIELDS: [&str; 3] = ["secrets", "data_key", "data_keys"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
@@ -24,13 +27,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The messages of CSI and its add-ons that carry secrets, as `.package.Message`: a field named `secrets`, or mount flags,
-/// which the specification calls sensitive. Found by field, so that a message added later cannot be forgotten.
+/// The messages that carry secrets, as `.package.Message`: one of [`SECRET_FIELDS`], or mount flags, which the CSI
+/// specification calls sensitive. Found by field, so that a message added later cannot be forgotten.
 fn sensitive_messages(descriptors: &prost_types::FileDescriptorSet) -> Vec<String> {
     let spoken = descriptors.file.iter().filter(|file| SENSITIVE_PACKAGES.contains(&file.package()));
     spoken
         .flat_map(|file| file.message_type.iter().map(move |message| (file.package(), message)))
-        .filter(|(_, message)| message.field.iter().any(|field| field.name() == "secrets"))
+        .filter(|(_, message)| message.field.iter().any(|field| SECRET_FIELDS.contains(&field.name())))
         .map(|(package, message)| format!(".{package}.{}", message.name()))
         .chain([".csi.v1.VolumeCapability.MountVolume".to_owned()])
         .collect()

@@ -10,12 +10,13 @@ use tonic::Code;
 
 use super::flatten::FlattenQueue;
 use super::passes::Passes;
-use super::{consistency, pools, restore_size, sectors, snapshots};
+use super::{consistency, encryption, pools, restore_size, sectors, snapshots};
 use crate::capability::{Access, Capability};
 use crate::capacity::Bounds;
 use crate::error::CsiError;
 use crate::fields::{ATTACH_MODE, CLUSTER_ID, checked_name, present};
 use crate::handles::{Handles, volume_handle};
+use crate::keys::KeySource;
 use crate::locks::VolumeLocks;
 use crate::parameters::{Changes, Parameters};
 use crate::topology::{self, TopologyError};
@@ -36,6 +37,7 @@ struct NewVolume<'a> {
     changes: Changes,
     bounds: Bounds,
     source: Option<&'a Source>,
+    keys: KeySource,
 }
 
 /// Context of one controller call. Its metadata client carries the call's request id.
@@ -45,6 +47,7 @@ pub(super) struct Calls {
     pub(super) locks: VolumeLocks,
     pub(super) passes: Passes,
     pub(super) flatten_queue: FlattenQueue,
+    pub(super) keys: KeySource,
 }
 
 impl Calls {
@@ -62,11 +65,13 @@ impl Calls {
         {
             self.release(name, source.as_ref()).await?;
             sectors::choose(parameters.sector_size, Some(existing.sector_bytes()), &capabilities)?;
+            encryption::check_existing(parameters.encryption, &existing)?;
             return self.created(&existing, bounds, source).await;
         }
         let content = self.content(name, source.as_ref(), parameters.skip_freeze).await?;
         let kind = source.as_ref().and_then(|source| source.r#type.as_ref());
-        let wanted = NewVolume { name, capabilities, parameters, changes, bounds, source: kind };
+        let keys = self.keys.with_secrets(&request.secrets);
+        let wanted = NewVolume { name, capabilities, parameters, changes, bounds, source: kind, keys };
         let made = self.make(wanted, content.as_ref()).await;
         // If the clone cannot be created, its temporary snapshot is not needed either.
         let released = self.release(name, source.as_ref()).await;
@@ -98,7 +103,7 @@ impl Calls {
     }
 
     async fn make(&self, new: NewVolume<'_>, content: Option<&meta::Snapshot>) -> Outcome<meta::Volume> {
-        let NewVolume { name, capabilities, parameters: wanted, changes, bounds: asked, source } = new;
+        let NewVolume { name, capabilities, parameters: wanted, changes, bounds: asked, source, keys } = new;
         let sector_size =
             sectors::choose(wanted.sector_size, content.map(meta::Snapshot::sector_bytes), &capabilities)?;
         let least = capabilities.iter().map(Capability::least).chain(content.map(|snapshot| snapshot.size)).max();
@@ -133,14 +138,22 @@ impl Calls {
         };
         // 0 stands for the inherited or default size, and is accepted before the upgrade is finalized.
         let explicit = if content.is_some() || sector_size == BLOCK_SIZE { 0 } else { sector_size };
-        let request =
-            meta::CreateVolumeV2Request { volume: Some(create.clone()), sector_size: explicit, ..Default::default() };
-        let volume = match self.meta.create_volume_v2(request).await {
-            Ok(reply) => reply.volume.ok_or(CsiError::Unreadable("volume"))?,
-            // The metadata service requires exactly the same size, but other sizes may satisfy the range too.
-            Err(error) if error.code() == Code::AlreadyExists => self.existing(&create, bounds).await?,
-            Err(error) => return Err(self.explain_depth(error, content).await),
+        // A repeated call succeeds without the key provider.
+        let volume = if wanted.encryption.is_some() && self.named(name).await?.is_some() {
+            self.existing(&create, bounds).await?
+        } else {
+            let (key_id, envelopes) = self.new_keys(&keys, wanted.encryption, content).await?;
+            let volume = Some(create.clone());
+            let request =
+                meta::CreateVolumeV2Request { mutation: None, volume, sector_size: explicit, key_id, envelopes };
+            match self.meta.create_volume_v2(request).await {
+                Ok(reply) => reply.volume.ok_or(CsiError::Unreadable("volume"))?,
+                // The metadata service requires exactly the same size, but other sizes may satisfy the range too.
+                Err(error) if error.code() == Code::AlreadyExists => self.existing(&create, bounds).await?,
+                Err(error) => return Err(self.explain_depth(error, content).await),
+            }
         };
+        encryption::check_existing(wanted.encryption, &volume)?;
         if volume.sector_bytes() != sector_size {
             let differs = format!("it has {}-byte sectors", volume.sector_bytes());
             return Err(CsiError::Taken { name: name.to_owned(), differs });
@@ -157,6 +170,15 @@ impl Calls {
         Ok(self.handles.number(handle).await?.map(|id| format!("{kind}:{id}")))
     }
 
+    async fn named(&self, name: &str) -> Outcome<Option<meta::Volume>> {
+        let by = Some(meta::volume_ref::By::Name(name.to_owned()));
+        match self.meta.get_volume(meta::GetVolumeRequest { volume: Some(meta::VolumeRef { by }) }).await {
+            Ok(found) => Ok(found.volume),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// An existing clone with this name that was created from this source. The source may have been deleted since.
     async fn existing_clone(
         &self,
@@ -164,13 +186,7 @@ impl Calls {
         source: Option<&csi::VolumeContentSource>,
     ) -> Outcome<Option<meta::Volume>> {
         let Some(source) = source.and_then(|source| source.r#type.as_ref()) else { return Ok(None) };
-        let by = Some(meta::volume_ref::By::Name(name.to_owned()));
-        let found = self.meta.get_volume(meta::GetVolumeRequest { volume: Some(meta::VolumeRef { by }) }).await;
-        let found = match found {
-            Ok(found) => found.volume,
-            Err(error) if error.is_not_found() => None,
-            Err(error) => return Err(error.into()),
-        };
+        let found = self.named(name).await?;
         if let Some(label) = found.as_ref().and_then(|volume| volume.labels.get(SOURCE_LABEL))
             && self.source_label(source).await?.as_ref() == Some(label)
         {
@@ -318,6 +334,9 @@ impl Calls {
             let capabilities = Capability::parse_all(&request.volume_capabilities)?;
             let parameters = Parameters::parse(&request.parameters)?;
             Changes::parse(&request.mutable_parameters)?;
+            if parameters.encryption.is_some() {
+                encryption::check_existing(parameters.encryption, &volume)?;
+            }
             Ok(sectors::choose(parameters.sector_size, Some(volume.sector_bytes()), &capabilities)?)
         };
         if let Err(error) = check() {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cairn_client::Keys;
 use cairn_meta_client::MetaError;
 use cairn_proto::meta;
 use cairn_types::{ClusterVersion, Feature, SnapId, VolumeId};
@@ -39,13 +40,18 @@ pub(crate) enum DepthError {
          finalize`, or restore a new snapshot of its volume"
     )]
     NotFinalized { snapshot: String, parents: usize },
+    #[error(
+        "volume `{volume}` has {parents} parents, which is the limit, and flattening it needs its data keys; start a pod \
+         that uses it, so that its node flattens it"
+    )]
+    NeedsKeys { volume: String, parents: usize },
 }
 
 impl DepthError {
     pub(crate) fn code(&self) -> Code {
         match self {
             Self::Flattening { .. } => Code::Aborted,
-            Self::NotExclusive { .. } | Self::NotFinalized { .. } => Code::FailedPrecondition,
+            Self::NotExclusive { .. } | Self::NotFinalized { .. } | Self::NeedsKeys { .. } => Code::FailedPrecondition,
         }
     }
 }
@@ -88,12 +94,16 @@ impl Calls {
     async fn wait_until_below(&self, id: VolumeId, limit: usize, deadline: Instant) -> Outcome<()> {
         loop {
             let found = self.volume(id).await?;
+            let needs_keys = found.attachments.is_empty() && Keys::for_copy_up(&found).is_none();
             let (volume, parents) = (found.name, found.parents.len());
             if parents < limit {
                 return Ok(());
             }
             if found.attachments.iter().any(|of| of.node != DRIVER_NODE && of.mode() != meta::AttachMode::Exclusive) {
                 return Err(DepthError::NotExclusive { volume, parents }.into());
+            }
+            if needs_keys {
+                return Err(DepthError::NeedsKeys { volume, parents }.into());
             }
             if Instant::now() >= deadline {
                 return Err(DepthError::Flattening { volume, parents }.into());

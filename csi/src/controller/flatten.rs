@@ -1,5 +1,5 @@
 //! Flattens deep clones that no node uses, one at a time, so that chains of restores never reach the limit of parents.
-//! The attach daemon flattens the attached ones.
+//! The attach daemon flattens the attached ones. It also gets those whose layers have different data keys, at their next use.
 //!
 //! The driver attaches the volume for the copy. A publish, attach or delete takes the volume away at once, and the copy
 //! continues later; what was copied stays. Snapshots are taken while the copy runs.
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cairn_client::{AttachError, Claim, Holding, IoError, Options, Volume, VolumeError};
+use cairn_client::{AttachError, Claim, Holding, IoError, Keys, Options, Volume, VolumeError};
 use cairn_meta_client::{MetaError, conditions};
 use cairn_proto::FLATTEN_DEPTH;
 use cairn_proto::meta::{self, ConditionKind};
@@ -222,8 +222,8 @@ impl Flattener {
 
     async fn flatten(&self, volume: &meta::Volume) -> Result<(), FlattenError> {
         let (meta, id) = (&self.calls.meta, VolumeId(volume.id));
-        let holding = match self.attach(volume).await {
-            Ok(holding) => holding,
+        let (holding, keys) = match self.attach(volume).await {
+            Ok(attached) => attached,
             Err(error) => {
                 // The driver may have the volume attached despite the error: fencing timed out, or its last process was killed.
                 drop(self.calls.end_reclaim(id).await);
@@ -231,7 +231,7 @@ impl Flattener {
             }
         };
         // After an error the volume is only dropped: closing it would wait for requests that may never be answered.
-        let opened = Volume::open(&holding, meta.watch_map(), Some(meta.clone()), Options::default());
+        let opened = Volume::open_with_keys(&holding, &keys, meta.watch_map(), Some(meta.clone()), Options::default());
         let copied = tokio::select! {
             copied = copy(&opened) => copied,
             error = self.until_nearly_full(holding.pool) => Err(error),
@@ -250,14 +250,16 @@ impl Flattener {
         Ok(())
     }
 
-    async fn attach(&self, volume: &meta::Volume) -> Result<Holding, FlattenError> {
+    async fn attach(&self, volume: &meta::Volume) -> Result<(Holding, Keys), FlattenError> {
         if is_nearly_full(&self.calls.meta.map_once().await?, PoolId(volume.pool)) {
             return Err(FlattenError::NearlyFull);
         }
         self.wait_for_snapshots(volume.data_id()).await;
         let (volume, node) = (VolumeId(volume.id), DRIVER_NODE.to_owned());
         let claim = Claim { volume, node, mode: AttachMode::Exclusive, steal: false, replaces: None, restores: None };
-        Ok(Holding::attach(&self.calls.meta, &claim).await?)
+        let (holding, attached) = Holding::attach_volume(&self.calls.meta, &claim).await?;
+        // A rekey may have begun since the volume was read.
+        Ok((holding, Keys::for_copy_up(&attached).ok_or(FlattenError::Preempted)?))
     }
 
     async fn until_nearly_full(&self, pool: PoolId) -> FlattenError {
@@ -293,6 +295,7 @@ async fn copy(volume: &Volume) -> Result<(), FlattenError> {
 fn is_candidate(volume: &meta::Volume) -> bool {
     volume.parents.len() >= FLATTEN_DEPTH
         && volume.restoring == 0
+        && Keys::for_copy_up(volume).is_some()
         && volume.published_nodes.is_empty()
         && volume.attachments.iter().all(|attachment| attachment.node == DRIVER_NODE)
 }

@@ -4,6 +4,7 @@
 mod calls;
 mod consistency;
 mod depth;
+mod encryption;
 mod fences;
 mod flatten;
 mod groups;
@@ -44,6 +45,7 @@ pub(crate) use snapshots::find as find_snapshot;
 
 use crate::call;
 use crate::handles::Handles;
+use crate::keys::KeySource;
 use crate::locks::VolumeLocks;
 use calls::Calls;
 use consistency::WithConsistency;
@@ -57,11 +59,18 @@ pub(crate) struct ControllerService {
     locks: VolumeLocks,
     passes: Passes,
     flatten_queue: FlattenQueue,
+    keys: KeySource,
 }
 
 impl ControllerService {
-    pub(crate) fn new(meta: MetaClient) -> Self {
-        Self { meta, locks: VolumeLocks::default(), passes: Passes::default(), flatten_queue: FlattenQueue::default() }
+    pub(crate) fn new(meta: MetaClient, keys: KeySource) -> Self {
+        Self {
+            meta,
+            locks: VolumeLocks::default(),
+            passes: Passes::default(),
+            flatten_queue: FlattenQueue::default(),
+            keys,
+        }
     }
 
     fn calls(&self, request_id: &str) -> Calls {
@@ -72,6 +81,7 @@ impl ControllerService {
             locks: self.locks.clone(),
             passes: self.passes.clone(),
             flatten_queue: self.flatten_queue.clone(),
+            keys: self.keys.clone(),
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use cairn_client::{Claim, Holding, Options, Volume};
+use cairn_client::{Claim, Holding, Keys, Options, Volume};
 use cairn_proto::meta;
 use cairn_types::VolumeId;
 use cairn_types::volume::AttachMode;
@@ -30,6 +30,11 @@ pub(crate) enum MoveError {
         "volume {volume} is not in pool `{pool}` yet: {why}; the volume remains usable; retry to continue the move"
     )]
     Stopped { volume: VolumeId, pool: String, why: String },
+    #[error(
+        "volume {volume} can move to pool `{pool}` only while a pod uses it, because its data has to be encrypted on the way; \
+         start such a pod, and retry"
+    )]
+    NeedsKeys { volume: VolumeId, pool: String },
 }
 
 impl MoveError {
@@ -38,22 +43,31 @@ impl MoveError {
             // With this code external-resizer retries with backoff.
             Self::InProgress { .. } => Code::Aborted,
             Self::Stopped { .. } => Code::Unavailable,
+            Self::NeedsKeys { .. } => Code::FailedPrecondition,
         }
     }
+}
+
+fn is_in_use(volume: &meta::Volume) -> bool {
+    !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != DRIVER_NODE)
 }
 
 impl Calls {
     /// Succeeds once all of the volume's data is in `pool`.
     pub(super) async fn move_to_pool(&self, id: VolumeId, pool: String) -> Outcome<()> {
+        let before = self.volume(id).await?;
+        let has_work = before.pool_name != pool || before.moves_to == pool;
+        if has_work && !is_in_use(&before) && Keys::for_copy_up(&before).is_none() {
+            return Err(MoveError::NeedsKeys { volume: id, pool }.into());
+        }
         let volume = Some(of_volume(id));
         let request = meta::MoveVolumeRequest { mutation: None, volume, pool: pool.clone(), dry_run: false };
         let volume = self.meta.move_volume(request).await?.volume.ok_or(CsiError::Unreadable("volume"))?;
         if volume.moves_to.is_empty() {
             return Ok(());
         }
-        let in_use = !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != DRIVER_NODE);
         // The move may outlast any caller, so it runs without the volume's lock.
-        let pass = if in_use { None } else { Some(self.passes.begin(id)) };
+        let pass = if is_in_use(&volume) { None } else { Some(self.passes.begin(id)) };
         let Some(PassStatus::Free(_pass)) = pass else {
             return Err(MoveError::InProgress { volume: id, pool }.into());
         };
@@ -71,8 +85,8 @@ impl Calls {
         }
         let held = held.map_err(|error| error.to_string())?;
         // There is no session yet, so no I/O is in flight.
-        let copied = match held.enter_pool(&self.meta, id).await {
-            Ok(holding) => self.copy_up(&holding).await,
+        let copied = match held.enter_pool_volume(&self.meta, id).await {
+            Ok((holding, moved)) => self.copy_up(&holding, &moved).await,
             Err(error) => Err(error.to_string()),
         };
         let completed = if copied.is_ok() { meta::Completed::Flatten } else { meta::Completed::Nothing };
@@ -86,8 +100,10 @@ impl Calls {
     }
 
     /// After an error the volume is only dropped: closing it would wait for requests that may never be answered.
-    async fn copy_up(&self, holding: &Holding) -> Result<(), String> {
-        let volume = Volume::open(holding, self.meta.watch_map(), Some(self.meta.clone()), Options::default());
+    async fn copy_up(&self, holding: &Holding, moved: &meta::Volume) -> Result<(), String> {
+        let keys = Keys::for_copy_up(moved).ok_or("its layers have different data keys, so a node has to copy it")?;
+        let volume =
+            Volume::open_with_keys(holding, &keys, self.meta.watch_map(), Some(self.meta.clone()), Options::default());
         let copied = cairn_transfer::flatten(&volume.with_deadline(IO_TIMEOUT), &mut |_| {}).await;
         copied.map_err(|error| error.to_string())?;
         volume.close().await;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_keys::Keyring;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
 use cairn_proto::attach::{
     ExportRequest, Exported, InfoReply, InfoRequest, ListRequest, RefreshRequest, UnexportRequest,
@@ -67,6 +68,7 @@ impl Attach {
         &self,
         volume: VolumeId,
         mode: AttachMode,
+        keyring: &Keyring,
         request_id: &str,
     ) -> Result<Exported, NodeError> {
         let message = ExportRequest {
@@ -76,23 +78,23 @@ impl Attach {
             request_id: request_id.to_owned(),
             ..ExportRequest::default()
         };
-        self.send_export(message).await
+        self.send_export(message, keyring).await
     }
 
     /// The volume, attached read-only, as a device whose writes stay on this node.
-    pub(super) async fn export_with_overlay(&self, volume: VolumeId, request_id: &str) -> Result<Exported, NodeError> {
+    pub(super) async fn export_with_overlay(
+        &self,
+        volume: VolumeId,
+        keyring: &Keyring,
+        request_id: &str,
+    ) -> Result<Exported, NodeError> {
         let (volume, request_id) = (volume.0, request_id.to_owned());
-        self.send_export(ExportRequest {
-            volume,
-            read_only: true,
-            overlay: true,
-            request_id,
-            ..ExportRequest::default()
-        })
-        .await
+        let message = ExportRequest { volume, read_only: true, overlay: true, request_id, ..ExportRequest::default() };
+        self.send_export(message, keyring).await
     }
 
-    async fn send_export(&self, message: ExportRequest) -> Result<Exported, NodeError> {
+    async fn send_export(&self, mut message: ExportRequest, keyring: &Keyring) -> Result<Exported, NodeError> {
+        message.data_keys = keyring.keys().map(|key| key.expose().to_vec().into()).collect();
         let mut client = self.client.clone();
         let reply = self.finish(client.export(within(message, EXPORT_TIMEOUT))).await?;
         reply.exported.ok_or(NodeError::Unreadable("export"))

@@ -21,6 +21,7 @@ use crate::error::CsiError;
 use crate::fields::{ATTACH_MODE, CLUSTER_ID, present};
 use crate::filesystem::Filesystem;
 use crate::handles::{Handles, volume_handle};
+use crate::keys::KeySource;
 use crate::locks::{VolumeGuard, VolumeLocks};
 
 pub(super) type Outcome<T> = Result<T, CsiError>;
@@ -35,6 +36,7 @@ pub(super) struct Calls {
     /// `None` if the plugin was started without `--meta`.
     pub(super) meta: Option<MetaClient>,
     pub(super) handles: Option<Handles>,
+    pub(super) keys: KeySource,
 }
 
 impl Calls {

@@ -13,6 +13,7 @@ use super::mount_options::OptionError;
 use super::probe::ProbeError;
 use super::tool::ToolError;
 use crate::filesystem::Filesystem;
+use crate::keys::EncryptionError;
 
 /// Why a volume could not be staged, published, or the reverse.
 #[derive(Debug, thiserror::Error)]
@@ -136,6 +137,8 @@ pub(crate) enum NodeError {
          the volume is staged next"
     )]
     CannotGrow,
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
     #[error("{step}, {}: {source}", path.display())]
     System { step: &'static str, path: PathBuf, source: io::Error },
 }
@@ -156,6 +159,7 @@ impl NodeError {
             Self::NotPublished { .. } => Code::NotFound,
             Self::MountOption(_) => Code::InvalidArgument,
             Self::Tool(error) => error.code(),
+            Self::Encryption(error) => error.code(),
             Self::RolledBack(cause) => cause.code(),
             Self::NoSafetySnapshot(error) if error.is_decided() => Code::FailedPrecondition,
             Self::Meta(_) | Self::NoSafetySnapshot(_) | Self::SafetySnapshot { .. } | Self::RollbackFailed { .. } => {

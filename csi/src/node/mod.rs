@@ -44,6 +44,7 @@ pub(crate) use safety::{delete_safety_snapshot, safety_snapshots};
 
 use crate::error::CsiError;
 use crate::handles::Handles;
+use crate::keys::KeySource;
 use crate::locks::VolumeLocks;
 use crate::{call, topology};
 use attach::Attach;
@@ -64,13 +65,14 @@ pub(crate) struct NodeService {
     growth_failures: GrowthFailures,
     /// Used to check handles, take safety snapshots, and measure the space usage of volumes.
     meta: Option<MetaClient>,
+    keys: KeySource,
 }
 
 impl NodeService {
-    pub(crate) fn new(node: String, attach_socket: PathBuf, meta: Option<MetaClient>) -> Self {
+    pub(crate) fn new(node: String, attach_socket: PathBuf, meta: Option<MetaClient>, keys: KeySource) -> Self {
         let records = StagingRecords::beside(&attach_socket);
         let (attach, growth_failures) = (Attach::new(attach_socket), GrowthFailures::default());
-        Self { node, attach, locks: VolumeLocks::default(), records, growth_failures, meta }
+        Self { node, attach, locks: VolumeLocks::default(), records, growth_failures, meta, keys }
     }
 
     fn calls(&self, request_id: &str) -> Calls {
@@ -78,7 +80,16 @@ impl NodeService {
         let meta = self.meta.as_ref().map(|meta| meta.with_request_id(request_id));
         let (records, handles) = (self.records.clone(), meta.clone().map(Handles::new));
         let growth_failures = self.growth_failures.clone();
-        Calls { attach, locks, records, growth_failures, request_id: request_id.to_owned(), meta, handles }
+        Calls {
+            attach,
+            locks,
+            records,
+            growth_failures,
+            request_id: request_id.to_owned(),
+            meta,
+            handles,
+            keys: self.keys.clone(),
+        }
     }
 
     /// Returns once NodeGetInfo can be answered.
@@ -98,11 +109,13 @@ impl NodeService {
 }
 
 /// The body of a call: takes its request id and volume, and runs the method of `Calls` that implements it.
+/// `$secrets` is the request's field that may have wrapping keys.
 macro_rules! forward {
-    ($self:ident, $request:ident, $call:ident) => {{
+    ($self:ident, $request:ident, $call:ident $(, $secrets:ident)?) => {{
         let id = call::request_id(&$request);
         let request = $request.into_inner();
         let (volume, calls) = (request.volume_id.clone(), $self.calls(&id));
+        $(let calls = Calls { keys: calls.keys.with_secrets(&request.$secrets), ..calls };)?
         call::run(stringify!($call), &id, &volume, async move { calls.$call(request).await }).await
     }};
 }
@@ -113,7 +126,7 @@ impl Node for NodeService {
         &self,
         request: Request<NodeStageVolumeRequest>,
     ) -> Result<Response<NodeStageVolumeResponse>, Status> {
-        forward!(self, request, stage)
+        forward!(self, request, stage, secrets)
     }
 
     async fn node_unstage_volume(
@@ -127,7 +140,7 @@ impl Node for NodeService {
         &self,
         request: Request<NodePublishVolumeRequest>,
     ) -> Result<Response<NodePublishVolumeResponse>, Status> {
-        forward!(self, request, publish)
+        forward!(self, request, publish, secrets)
     }
 
     async fn node_unpublish_volume(

@@ -164,7 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn whoever_asks_again_does_not_stand_in_a_queue() {
-        let service = NodeService::new("node-1".into(), "/no/such/socket".into(), None);
+        let service = NodeService::new("node-1".into(), "/no/such/socket".into(), None, Default::default());
         let ask = async || {
             let request = NodeReclaimSpaceRequest { volume_id: "7".into(), ..Default::default() };
             service.node_reclaim_space(Request::new(request)).await.unwrap_err().code()

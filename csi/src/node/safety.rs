@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cairn_client::{Holding, IoError, Options, Volume, VolumeError};
+use cairn_client::{Holding, IoError, Keyring, Keys, Options, Volume, VolumeError};
 use cairn_meta_client::{MetaClient, MetaError};
 use cairn_proto::attach::Exported;
 use cairn_proto::meta;
@@ -28,6 +28,7 @@ use super::ext::{self, MountStamp, Superblock};
 use super::probe::{DeviceContent, probe};
 use super::tool::ToolError;
 use super::{NodeError, mounts};
+use crate::keys::KeySource;
 
 const PURPOSE_LABEL: &str = "cairn.io/temporary";
 const PURPOSE: &str = "fs-maintenance";
@@ -75,7 +76,12 @@ fn snapshot_ref(id: u64) -> meta::SnapshotRef {
 }
 
 /// Runs `work` on the unmounted ext filesystem of an export, and undoes it if it fails ([`NodeError::RolledBack`]).
-pub(super) async fn protect<F>(client: &MetaClient, exported: &Exported, work: F) -> Result<(), NodeError>
+pub(super) async fn protect<F>(
+    client: &MetaClient,
+    keyring: &Keyring,
+    exported: &Exported,
+    work: F,
+) -> Result<(), NodeError>
 where
     F: FnOnce(&Path) -> Result<(), NodeError> + Send + 'static,
 {
@@ -103,7 +109,7 @@ where
             %error, snapshot = snapshot.name,
             "filesystem repair or resize failed; rolling back to the safety snapshot taken before it"
         );
-        roll_back(client, &device, &snapshot).await?;
+        roll_back(client, keyring, &device, &snapshot).await?;
     }
     delete(client, &snapshot).await?;
     done.map_err(|cause| NodeError::RolledBack(Box::new(cause)))
@@ -117,7 +123,12 @@ fn until_stamp_is_past(stamp: MountStamp, now: SystemTime) -> Duration {
 }
 
 /// Finishes what a killed plugin left of an operation on this volume. `raw` is set for a block volume.
-pub(super) async fn recover(client: &MetaClient, exported: &Exported, raw: bool) -> Result<(), NodeError> {
+pub(super) async fn recover(
+    client: &MetaClient,
+    keys: &KeySource,
+    exported: &Exported,
+    raw: bool,
+) -> Result<(), NodeError> {
     let listed = safety_snapshots(client, VolumeId(exported.volume)).await;
     let leftovers = listed.map_err(|source| NodeError::SafetySnapshot { step: "look for a", source })?;
     for snapshot in leftovers.iter().rev() {
@@ -139,7 +150,10 @@ pub(super) async fn recover(client: &MetaClient, exported: &Exported, raw: bool)
         );
         match action {
             Action::Delete => {}
-            Action::RollBack if !exported.read_only => roll_back(client, &device, snapshot).await?,
+            Action::RollBack if !exported.read_only => {
+                let keyring = keys.keyring(client, snapshot.data_id(), snapshot.key_id).await?;
+                roll_back(client, &keyring, &device, snapshot).await?;
+            }
             Action::RollBack | Action::Ask => {
                 return Err(NodeError::Interrupted {
                     volume: snapshot.volume_name.clone(),
@@ -245,13 +259,19 @@ fn inspect(device: &Path, origin: Origin, generation: u64, raw: bool) -> Result<
     }
 }
 
-async fn roll_back(client: &MetaClient, device: &Path, snapshot: &meta::Snapshot) -> Result<(), NodeError> {
-    let restored = restore(client, device, snapshot).await;
+async fn roll_back(
+    client: &MetaClient,
+    keyring: &Keyring,
+    device: &Path,
+    snapshot: &meta::Snapshot,
+) -> Result<(), NodeError> {
+    let restored = restore(client, keyring, device, snapshot).await;
     restored.map_err(|error| NodeError::RollbackFailed { snapshot: snapshot.name.clone(), reason: error.to_string() })
 }
 
 async fn restore(
     client: &MetaClient,
+    keyring: &Keyring,
     device: &Path,
     snapshot: &meta::Snapshot,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -265,8 +285,12 @@ async fn restore(
     let volume = client.volume(VolumeId(snapshot.volume)).await?;
     let present = Holding { epoch: client.map_once().await?.epoch, ..Holding::of_onlooker(&volume)? };
     let maps = client.watch_map();
-    let open = |holding| Volume::open(&holding, maps.clone(), None, Options::default()).with_deadline(READ_TIMEOUT);
-    let (view, index) = (open(Holding::of_snapshot(&taken)?), open(present));
+    let open = |holding, keys| {
+        Volume::open_with_keys(&holding, &keys, maps.clone(), None, Options::default()).with_deadline(READ_TIMEOUT)
+    };
+    let view = open(Holding::of_snapshot(&taken)?, Keys::of_snapshot(&taken, keyring)?);
+    // Block status needs no keys.
+    let index = open(present, Keys::default());
     let target = DeviceBlocks { file, index, failure: OnceLock::new() };
     let restored = cairn_transfer::restore(&target, &view, SnapId(snapshot.id), &mut |_| ()).await;
     let flushed = target.on_file(File::sync_all).await;

@@ -6,7 +6,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairn_keys::Keyring;
+use cairn_meta_client::MetaClient;
 use cairn_proto::attach::Exported;
+use cairn_proto::meta;
 use cairn_types::volume::AttachMode;
 use cairn_types::{BLOCK_SIZE, Feature, VolumeId};
 
@@ -43,7 +46,8 @@ impl Calls {
         mode: AttachMode,
         mount: Option<MountRequest>,
     ) -> Result<Exported, NodeError> {
-        let exported = self.attach.export(volume, mode, &self.request_id).await?;
+        let keyring = self.keys_to_export(volume).await?;
+        let exported = self.attach.export(volume, mode, &keyring, &self.request_id).await?;
         let Some(request) = mount.map(Arc::new) else {
             device_of(&exported)?;
             return self.recover(&exported, true).await.map(|()| exported);
@@ -56,8 +60,9 @@ impl Calls {
                 tracing::info!(
                     "volume is read-only: replaying the journal into an overlay, a scratch file on this node"
                 );
+                let keyring = self.data_keys(volume).await?;
                 self.attach.unexport(volume, &self.request_id).await?;
-                let exported = self.attach.export_with_overlay(volume, &self.request_id).await?;
+                let exported = self.attach.export_with_overlay(volume, &keyring, &self.request_id).await?;
                 self.stage_filesystem(&exported, &request).await.map(|()| exported)
             }
             // The remedy needs a detached volume.
@@ -65,6 +70,40 @@ impl Calls {
                 self.attach.unexport(volume, &self.request_id).await.and(Err(error))
             }
             staged => staged.map(|()| exported),
+        }
+    }
+
+    /// `None` without `--meta`, or if there is no such volume. The attach daemon then says what is missing.
+    async fn describe(&self, volume: VolumeId) -> Result<Option<(&MetaClient, meta::Volume)>, NodeError> {
+        let Some(client) = &self.meta else { return Ok(None) };
+        match client.volume(volume).await {
+            Ok(found) => Ok(Some((client, found))),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(NodeError::Meta(error)),
+        }
+    }
+
+    /// Empty if the volume is not encrypted. Its class does not tell, because a volume can be encrypted later.
+    async fn data_keys(&self, volume: VolumeId) -> Result<Keyring, NodeError> {
+        let Some((client, found)) = self.describe(volume).await? else { return Ok(Keyring::default()) };
+        Ok(self.keys.keyring(client, found.data_id(), found.key_id).await?)
+    }
+
+    /// A working export has its keys, so a repeated stage does not depend on the key provider.
+    async fn keys_to_export(&self, volume: VolumeId) -> Result<Keyring, NodeError> {
+        let encrypted = self.describe(volume).await?.filter(|(_, found)| found.key_id != 0);
+        let Some((client, found)) = encrypted else { return Ok(Keyring::default()) };
+        let is_working = |exported: Exported| {
+            !matches!(exported.state.as_str(), "fenced" | "failed")
+                && found.attachments.iter().any(|attachment| attachment.generation == exported.generation)
+        };
+        let has_export = self.attach.find(volume).await?.is_some_and(is_working);
+        match self.keys.keyring(client, found.data_id(), found.key_id).await {
+            Err(error) if has_export => {
+                tracing::warn!(%error, "cannot unwrap the data keys; using the volume's existing export");
+                Ok(Keyring::default())
+            }
+            keyring => Ok(keyring?),
         }
     }
 
@@ -76,7 +115,7 @@ impl Calls {
 
     async fn recover(&self, exported: &Exported, raw: bool) -> Result<(), NodeError> {
         match &self.meta {
-            Some(client) => safety::recover(client, exported, raw).await,
+            Some(client) => safety::recover(client, &self.keys, exported, raw).await,
             None => Ok(()),
         }
     }
@@ -158,7 +197,9 @@ impl Calls {
         F: FnOnce(&Path) -> Result<(), NodeError> + Send + 'static,
     {
         if let Some(client) = &self.meta {
-            return safety::protect(client, exported, work).await;
+            // Before the tool starts, because a rollback needs them.
+            let keyring = self.data_keys(VolumeId(exported.volume)).await?;
+            return safety::protect(client, &keyring, exported, work).await;
         }
         tracing::warn!(
             "repairing or resizing the filesystem without a safety snapshot; start the node plugin with --meta"

@@ -123,6 +123,13 @@ impl AttachDaemon for Files {
         Ok(Response::new(RefreshReply { exported: Some(export.clone()) }))
     }
 
+    async fn rekey(
+        &self,
+        _: Request<cairn_proto::attach::RekeyRequest>,
+    ) -> Result<Response<cairn_proto::attach::RekeyReply>, Status> {
+        Err(Status::unimplemented("the CSI driver does not re-encrypt volumes"))
+    }
+
     type FlattenStream = tokio_stream::Empty<Result<FlattenReply, Status>>;
 
     async fn flatten(&self, _: Request<FlattenRequest>) -> Result<Response<Self::FlattenStream>, Status> {

@@ -65,8 +65,17 @@ storageClass:
   reclaimPolicy: Delete
   # ext4, xfs or btrfs.
   fsType: ext4
+  # secret or vault: encrypt its volumes. Empty: no encryption.
+  encryption: ""
   # Further parameters, such as deleteRetention: 24h or sectorSize: "512" (docs/operating/storage-class.md).
   parameters: {}
+
+# Keys of encrypted volumes (docs/operating/encryption-kubernetes.md).
+encryption:
+  # A Secret in Cairn's namespace with wrapping keys or Vault settings. It is mounted into the CSI and attach pods.
+  secretName: ""
+  # Lets the provisioner read any Secret of the cluster, for StorageClasses that name their own.
+  classSecrets: false
 
 snapshots:
   # null: on if the cluster has the snapshot CRDs (snapshot.storage.k8s.io/v1). The chart does not install the snapshot

@@ -23,6 +23,8 @@ use crate::shell::{self, capture, until};
 /// The node's name, and the host name that the daemons see.
 pub(super) const NODE: &str = "golden";
 pub(super) const OSD_SIZE: &str = "1Gi";
+/// Relative to the site. Clusters have it from version 5 on.
+pub(super) const KEY_FILE: &str = "files/keys";
 
 /// Dropping it removes the cluster.
 pub(super) struct Site {
@@ -75,6 +77,7 @@ impl Site {
         command.args(["--uts", "sh", "-c", &format!("echo {NODE} >/proc/sys/kernel/hostname && exec \"$@\""), "sh"]);
         command.arg(&self.binary).args(args).current_dir(&self.root).process_group(0);
         command.env("CAIRN_DIR", self.dir()).env("KUBECONFIG", self.dir().join("kubeconfig"));
+        command.env("CAIRN_KEY_FILE", self.root.join(KEY_FILE));
         command.env_remove("CAIRN_META").env_remove("HTTPS_PROXY").env_remove("https_proxy");
         command
     }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::site::{NODE, OSD_SIZE, Site};
+use super::site::{KEY_FILE, NODE, OSD_SIZE, Site};
 use super::{Ending, items, pattern};
 use crate::cluster::processes_of;
 use crate::shell::{capture, sha256, until};
@@ -37,6 +37,9 @@ pub fn write(binary: &Path, version: u64, folder: &Path) -> Result<()> {
         let mut writer = Writer { site: &site, volumes: BTreeMap::new(), expected: json!({}) };
         writer.expected["build"] = site.line("--version")?.into();
         writer.fill()?;
+        if version >= 5 {
+            writer.encrypted()?;
+        }
         match ending {
             Ending::Clean => writer.stop()?,
             Ending::Killed => writer.kill()?,
@@ -90,6 +93,27 @@ impl Writer<'_> {
         site.line("volume rm trashed")?;
         self.expected["trash"]["trashed"] = sha256(&self.volumes.remove("trashed").context("no model")?)?.into();
         self.claim()
+    }
+
+    /// Keys of two versions, a clone that shares its source's key, an encrypted clone of plain data, and a rekeyed volume.
+    fn encrypted(&mut self) -> Result<()> {
+        let site = self.site;
+        site.line(&format!("key generate {KEY_FILE}"))?;
+        self.create("secret", 8, "--pool default --encryption secret")?;
+        self.write("secret", "secret 1", &[(0, 8 * KIB), (4 * MIB - 4 * KIB, 8 * KIB)])?;
+        self.snapshot("secret", "secret-1")?;
+        site.line("volume create secret-clone --from secret-1")?;
+        site.line(&format!("key generate {KEY_FILE}"))?;
+        site.line("volume rotate-key secret")?;
+        site.line("snapshot create plain-parent --volume moved")?;
+        site.line("volume create encrypted-clone --from plain-parent --pool default --encryption secret")?;
+        for (clone, source) in [("secret-clone", "secret"), ("encrypted-clone", "moved")] {
+            self.volumes.insert(clone.into(), self.volumes[source].clone());
+            self.write(clone, clone, &[(4 * KIB, 4 * KIB)])?;
+        }
+        self.create("rekeyed", 4, "--pool default")?;
+        self.write("rekeyed", "before the rekey", &[(MIB, 8 * KIB)])?;
+        site.line("volume rekey rekeyed --encryption secret").map(drop)
     }
 
     fn snapshots_and_clones(&mut self) -> Result<()> {

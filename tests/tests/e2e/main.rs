@@ -12,6 +12,8 @@ mod devices;
 mod disk_slots;
 mod drain;
 mod driver;
+mod encrypted_claims;
+mod encrypted_volumes;
 mod explain;
 mod fencing;
 mod figures;

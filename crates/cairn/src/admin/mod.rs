@@ -3,6 +3,7 @@
 mod gc;
 mod group;
 pub(crate) mod ids;
+mod key;
 mod labels;
 mod limits;
 mod lost;
@@ -24,6 +25,7 @@ mod trash;
 mod verify;
 mod volume;
 mod volume_group;
+mod volume_output;
 
 use std::path::PathBuf;
 
@@ -38,6 +40,7 @@ use crate::output::Format;
 
 pub(crate) use gc::{Gc, run as gc};
 pub(crate) use group::{GroupVerb, run as snapshot_group};
+pub(crate) use key::{KeyFile, KeyVerb, run as key};
 pub(crate) use meta::{MetaVerb, run as meta};
 pub(crate) use node::{NodeVerb, run as node};
 pub(crate) use osd::{OsdVerb, run as osd};

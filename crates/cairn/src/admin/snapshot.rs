@@ -279,6 +279,7 @@ pub(super) fn to_json(snapshot: &meta::Snapshot) -> Value {
         "pool": snapshot.pool_name, "size": snapshot.size, "created_at_s": snapshot.created_at_s,
         "state": word(snapshot), "labels": snapshot.labels, "children": snapshot.children,
         "group": if snapshot.group == 0 { Value::Null } else { snapshot.group.into() },
+        "encrypted": snapshot.key_id != 0,
         "sector_size": snapshot.sector_bytes(), "freeze": freeze_outcome(snapshot), "freeze_error": freeze_error(snapshot),
     })
 }

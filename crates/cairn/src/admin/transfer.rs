@@ -1,7 +1,7 @@
-//! `cairn volume du|diff|export|import|rollback|flatten|move`: commands that scan or copy whole volumes.
+//! `cairn volume du|diff|export|import|rollback|flatten|move|rekey`: commands that scan or copy whole volumes.
 //!
-//! A command that writes attaches the volume exclusively until it ends, and refuses a volume that is in use. Flatten and move
-//! are the exceptions: the attached node does them. A command that only reads uses a snapshot.
+//! A command that writes attaches the volume exclusively until it ends, and refuses a volume that is in use. Flatten, move and
+//! rekey are the exceptions: the attached node does them. A command that only reads uses a snapshot.
 
 mod attachment;
 pub(super) mod bench;
@@ -9,6 +9,7 @@ pub(super) mod files;
 pub(crate) mod frames;
 mod import;
 mod in_use;
+mod rekey;
 mod relocation;
 
 use std::pin::pin;
@@ -25,13 +26,14 @@ use serde_json::json;
 use self::attachment::{Attached, Cluster, bar, unless_interrupted};
 use self::files::Output;
 use super::volume::{all, find, to_json};
-use super::{Target, report, snapshot};
+use super::{KeyFile, Target, report, snapshot};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
 pub(crate) use attachment::release_commands;
 pub(crate) use import::{Import, import};
+pub(crate) use rekey::{Rekey, rekey};
 pub(crate) use relocation::{Move, relocate};
 
 /// Flags of `cairn volume export`.
@@ -250,8 +252,8 @@ pub(crate) async fn diff(options: &Diff, target: &Target) -> Outcome {
 // --------------------------------------------------------------------------------------------------------------- export
 
 /// Writes a volume or one of its snapshots to a file.
-pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
-    let cluster = Cluster::new(target.connect()?.0);
+pub(crate) async fn export(options: &Export, target: &Target, keys: &KeyFile) -> Outcome {
+    let cluster = Cluster::with_keys(target.connect()?.0, keys);
     let volume = find(&cluster.client, &options.volume).await?;
     let from = cluster.snapshot(&volume, options.from.as_deref()).await?;
     let mut out = if options.framed { Output::framed() } else { Output::create(&options.file).await? };
@@ -263,7 +265,7 @@ pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
         };
         let view = snapshot_of(&cluster.client, &volume, &name).await?;
         in_order(from.as_ref(), Some(&view))?;
-        let source = cluster.open(&Holding::of_snapshot(&view)?);
+        let source = cluster.read_snapshot(&view).await?;
         let progress = bar(Blocks::size(&source), "exported");
         let mut on_progress = |at| progress.set_position(at);
         let shown = view.snapshot.clone().unwrap_or_default();
@@ -308,8 +310,8 @@ pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
 // --------------------------------------------------------------------------------------------- rollback, flatten
 
 /// Rolls a volume back to a snapshot.
-pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
-    let cluster = Cluster::new(target.connect()?.0);
+pub(crate) async fn rollback(options: &Rollback, target: &Target, keys: &KeyFile) -> Outcome {
+    let cluster = Cluster::with_keys(target.connect()?.0, keys);
     let volume = find(&cluster.client, &options.volume).await?;
     let taken = snapshot_of(&cluster.client, &volume, &options.to).await?;
     let name = taken.snapshot.clone().unwrap_or_default().name;
@@ -324,8 +326,8 @@ pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
         report::print(target.output, to_json(&volume), &[report::dry_run(true), ("bytes", bytes.into())], &text);
         return Ok(());
     }
+    let view = cluster.read_snapshot(&taken).await?;
     let held = cluster.attach_exclusive(&volume, Some(id_of(&taken))).await?;
-    let view = cluster.open(&Holding::of_snapshot(&taken)?);
     let progress = bar(volume.size, "rolled back");
     let mut on_progress = |at| progress.set_position(at);
     let done = cairn_transfer::restore(&held.volume, &view, id_of(&taken), &mut on_progress);
@@ -348,8 +350,8 @@ pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
 }
 
 /// Makes a clone independent of its parents.
-pub(crate) async fn flatten(options: &Flatten, target: &Target) -> Outcome {
-    let cluster = Cluster::new(target.connect()?.0);
+pub(crate) async fn flatten(options: &Flatten, target: &Target, keys: &KeyFile) -> Outcome {
+    let cluster = Cluster::with_keys(target.connect()?.0, keys);
     let volume = find(&cluster.client, &options.volume).await?;
     if volume.parents.is_empty() {
         attachment::done(&volume, "has no parents", target.output);
@@ -369,12 +371,12 @@ pub(crate) async fn flatten(options: &Flatten, target: &Target) -> Outcome {
         report::print(target.output, to_json(&volume), &[report::dry_run(true), ("bytes", theirs.into())], &text);
         return Ok(());
     }
-    if let Some(node) = in_use::attached_node(&volume)? {
+    if let Some(node) = in_use::attached_node(&volume, "flatten")? {
         in_use::flatten(&volume, node, target).await?;
         attachment::done(&volume, "is flattened", target.output);
         return Ok(());
     }
-    copy_up(cluster.attach_exclusive(&volume, None).await?, &volume, "flattened").await?;
+    copy_up(cluster.attach_for_copy_up(&volume).await?, &volume, "flattened").await?;
     attachment::done(&volume, "is flattened", target.output);
     Ok(())
 }

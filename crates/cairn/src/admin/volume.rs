@@ -1,18 +1,21 @@
 //! `cairn volume create|ls|info|resize|rename|label|set|attach|detach|rm|undelete`; the rest is in `transfer`.
 
+use bytes::Bytes;
 use cairn_csi::handle_scope;
+use cairn_keys::Provider;
 use cairn_meta_client::MetaClient;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
 use cairn_proto::attach::{ExportRequest, Exported, ListRequest, RefreshRequest, UnexportRequest};
 use cairn_proto::meta;
 use cairn_types::BLOCK_SIZE;
-use cairn_types::handle::Handle;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 use tonic::transport::Channel;
 
 use super::limits::{self, Limits};
-use super::{Target, labels, manifest, moving, report, snapshot, transfer, trash};
+use super::volume_output::{info, list, one};
+pub(super) use super::volume_output::{to_json, with_handle};
+use super::{KeyFile, Target, key, labels, manifest, moving, report, snapshot, transfer, trash};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
@@ -39,6 +42,10 @@ pub(crate) enum VolumeVerb {
         /// Logical sector size in bytes. By default 4096, or for a clone that of its snapshot.
         #[arg(long, value_name = "512|4096", value_parser = sector_size)]
         sector_size: Option<u32>,
+        /// Encrypt the volume, and wrap its data key with the key file's key or with Vault. A clone of an encrypted snapshot
+        /// is always encrypted.
+        #[arg(long, value_name = "secret|vault")]
+        encryption: Option<Provider>,
         #[command(flatten)]
         limits: Limits,
     },
@@ -141,6 +148,16 @@ pub(crate) enum VolumeVerb {
     Flatten(transfer::Flatten),
     /// Move a volume to another pool. The volume may be in use.
     Move(transfer::Move),
+    /// Wrap an encrypted volume's data keys with the current wrapping key. No data is rewritten; the volume may be in use.
+    RotateKey {
+        /// Volume name, or `id:NUMBER`.
+        volume: String,
+        /// Change to this key provider.
+        #[arg(long, value_name = "secret|vault")]
+        encryption: Option<Provider>,
+    },
+    /// Re-encrypt a volume with a new data key, or encrypt one that is not encrypted. It may be in use on this host.
+    Rekey(transfer::Rekey),
     /// Restore a volume from the trash.
     Undelete {
         /// The volume's former name, or `id:NUMBER`.
@@ -157,10 +174,10 @@ pub(crate) enum VolumeVerb {
     },
 }
 
-pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
+pub(crate) async fn run(verb: VolumeVerb, target: &Target, keys: &KeyFile) -> Outcome {
     let client = target.connect()?.0;
     match verb {
-        VolumeVerb::Create { name, size, from, pool, label, sector_size, limits } => {
+        VolumeVerb::Create { name, size, from, pool, label, sector_size, encryption, limits } => {
             let labels = label.into_iter().collect();
             let source = match &from {
                 // Until an upgrade is finalized, only queries understand `VOLUME@NAME`.
@@ -170,7 +187,7 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
             };
             let mut request = meta::CreateVolumeRequest { name, pool, size, labels, source, ..Default::default() };
             limits.begin(&mut request);
-            create(&client, request, sector_size, target.output).await
+            create(&client, keys.create_request(&client, request, encryption).await?, sector_size, target.output).await
         }
         VolumeVerb::Ls { label } => {
             let request = meta::ListVolumesRequest { labels: label.into_iter().collect(), ..Default::default() };
@@ -222,6 +239,7 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
         }
         VolumeVerb::Attach { volume, nbd, exporter, read_only, shared, steal } => {
             let volume = find(&client, &volume).await?;
+            let keyring = keys.of_volume(&client, &volume).await?;
             let request = ExportRequest {
                 volume: volume.id,
                 exporter: exporter.unwrap_or_else(|| if nbd { "nbd-socket".into() } else { String::new() }),
@@ -229,6 +247,7 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
                 shared,
                 request_id: request_id(),
                 steal,
+                data_keys: keyring.keys().map(|key| Bytes::copy_from_slice(key.expose())).collect(),
                 ..Default::default()
             };
             let reply = attach_daemon(target).await?.export(request).await.map_err(refused)?.into_inner();
@@ -237,11 +256,15 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
         VolumeVerb::Detach { volume } => detach(&client, &volume, target).await,
         VolumeVerb::Du { volumes } => transfer::du(&volumes, target).await,
         VolumeVerb::Diff(options) => transfer::diff(&options, target).await,
-        VolumeVerb::Export(options) => transfer::export(&options, target).await,
-        VolumeVerb::Import(options) => transfer::import(&options, target).await,
-        VolumeVerb::Rollback(options) => transfer::rollback(&options, target).await,
-        VolumeVerb::Flatten(options) => transfer::flatten(&options, target).await,
-        VolumeVerb::Move(options) => transfer::relocate(&options, target).await,
+        VolumeVerb::Export(options) => transfer::export(&options, target, keys).await,
+        VolumeVerb::Import(options) => transfer::import(&options, target, keys).await,
+        VolumeVerb::Rollback(options) => transfer::rollback(&options, target, keys).await,
+        VolumeVerb::Flatten(options) => transfer::flatten(&options, target, keys).await,
+        VolumeVerb::Move(options) => transfer::relocate(&options, target, keys).await,
+        VolumeVerb::RotateKey { volume, encryption } => {
+            key::rotate_volume(&client, &volume, encryption, keys, target.output).await
+        }
+        VolumeVerb::Rekey(options) => transfer::rekey(&options, target, keys).await,
         VolumeVerb::Rm { volume, now, dry_run } => remove(&client, &volume, now, dry_run, target.output).await,
     }
 }
@@ -256,13 +279,14 @@ pub(super) fn sector_size(text: &str) -> Result<u32, String> {
 
 async fn create(
     client: &MetaClient,
-    request: meta::CreateVolumeRequest,
+    extended: meta::CreateVolumeV2Request,
     sector_size: Option<u32>,
     format: Format,
 ) -> Outcome {
-    let (volume, bytes) = (Some(request.clone()), sector_size.unwrap_or(0));
-    let reply =
-        client.create_volume_v2(meta::CreateVolumeV2Request { volume, sector_size: bytes, mutation: None }).await?;
+    let request = extended.volume.clone().unwrap_or_default();
+    let reply = client
+        .create_volume_v2(meta::CreateVolumeV2Request { sector_size: sector_size.unwrap_or(0), ..extended })
+        .await?;
     let existing = reply.volume.as_ref().filter(|_| reply.existed);
     if let Some(flag) = existing.and_then(|existing| unmet_flag(existing, &request, sector_size)) {
         let name = request.name;
@@ -476,110 +500,4 @@ pub(super) fn reference(text: &str) -> Result<meta::VolumeRef, Failure> {
         None => meta::volume_ref::By::Name(text.to_owned()),
     };
     Ok(meta::VolumeRef { by: Some(by) })
-}
-
-/// A clone's parent. A volume that is moving between pools also has a parent, which is internal and not shown.
-fn parent(volume: &meta::Volume) -> Option<&meta::Parent> {
-    volume.parents.first().filter(|_| volume.moves_to != volume.pool_name)
-}
-
-pub(super) fn to_json(volume: &meta::Volume) -> Value {
-    let attachments: Vec<Value> = volume
-        .attachments
-        .iter()
-        .map(|a| json!({"generation": a.generation, "node": a.node, "mode": a.mode().as_str_name()}))
-        .collect();
-    json!({
-        "id": volume.id, "name": volume.name, "pool": volume.pool_name, "size": volume.size,
-        "labels": volume.labels, "attachments": attachments, "published_nodes": volume.published_nodes,
-        "created_at_s": volume.created_at_s, "snapshots": volume.snapshots,
-        "parent_snapshot": parent(volume).map(|parent| parent.snapshot),
-        "moves_to": (!volume.moves_to.is_empty()).then_some(&volume.moves_to),
-        "sector_size": volume.sector_bytes(), "limits": limits::to_json(volume.limits.as_ref()),
-        "volume_group": (volume.volume_group != 0).then_some(volume.volume_group),
-        "retention_s": volume.retention_s, "restoring": (volume.restoring != 0).then_some(volume.restoring),
-        "deleted_at_s": volume.trashed.map(|trashed| trashed.deleted_at_s),
-        "expires_at_s": volume.trashed.map(|trashed| trashed.expires_at_s),
-    })
-}
-
-/// Adds the CSI handle to the JSON of a volume or a snapshot.
-pub(super) fn with_handle(mut object: Value, handle: Handle) -> Value {
-    object["handle"] = handle.to_string().into();
-    object
-}
-
-fn one(volume: Option<meta::Volume>, verb: &str, format: Format) -> Outcome {
-    let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
-    if format == Format::Json {
-        output::json(&to_json(&volume));
-    } else {
-        println!("volume {} {verb}: {} in pool {}", volume.name, size::show(volume.size), volume.pool_name);
-    }
-    Ok(())
-}
-
-async fn list(client: &MetaClient, volumes: &[meta::Volume], format: Format) -> Outcome {
-    if format == Format::Json {
-        let scope = handle_scope(client).await?;
-        let entry = |volume| with_handle(to_json(volume), scope.volume(volume.id));
-        output::json(&volumes.iter().map(entry).collect::<Vec<_>>());
-        return Ok(());
-    }
-    let rows = volumes.iter().map(|volume| {
-        let nodes: Vec<&str> = volume.attachments.iter().map(|attachment| attachment.node.as_str()).collect();
-        vec![
-            volume.name.clone(),
-            volume.id.to_string(),
-            size::show(volume.size),
-            volume.pool_name.clone(),
-            nodes.join(" "),
-            labels::shown(&volume.labels),
-        ]
-    });
-    output::table(&["VOLUME", "ID", "SIZE", "POOL", "ATTACHED TO", "LABELS"], rows);
-    Ok(())
-}
-
-fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Outcome {
-    if format == Format::Json {
-        output::json(&with_handle(to_json(volume), handle));
-        return Ok(());
-    }
-    println!("name        {}", volume.name);
-    println!("id          {}", volume.id);
-    println!("handle      {handle}");
-    println!("size        {} ({} bytes)", size::show(volume.size), volume.size);
-    println!("sector size {}", volume.sector_bytes());
-    println!("pool        {}", volume.pool_name);
-    if !volume.moves_to.is_empty() {
-        let left =
-            if volume.moves_to == volume.pool_name { ", and is still copying from its previous pool" } else { "" };
-        println!("moves to    {}{left}", volume.moves_to);
-    }
-    println!(
-        "published   {}",
-        if volume.published_nodes.is_empty() { "-".into() } else { volume.published_nodes.join(" ") }
-    );
-    println!("snapshots   {}", volume.snapshots);
-    if let Some(parent) = parent(volume) {
-        println!("clone of    snapshot id:{} of volume id:{}", parent.snapshot, parent.volume);
-    }
-    if volume.restoring != 0 {
-        println!("closed      while it is rolled back to snapshot id:{}", volume.restoring);
-    }
-    for a in &volume.attachments {
-        println!("attached    {} under generation {} ({})", a.node, a.generation, a.mode().as_str_name());
-    }
-    let limits = limits::shown(volume.limits.as_ref());
-    if !limits.is_empty() {
-        println!("limits      {limits}");
-    }
-    if let Some(seconds) = volume.retention_s {
-        println!("retention   {} in the trash after deletion", moving::format_duration(seconds));
-    }
-    for (key, value) in &volume.labels {
-        println!("label       {key}={value}");
-    }
-    Ok(())
 }

@@ -3,10 +3,11 @@
 use clap::ArgMatches;
 
 /// Commands that run in a pod, apart from the exceptions in [`route`].
-const IN_CLUSTER: [&str; 16] = [
+const IN_CLUSTER: [&str; 17] = [
     "status",
     "health",
     "volume",
+    "key",
     "snapshot",
     "snapshot-group",
     "volume-group",
@@ -109,7 +110,7 @@ pub(super) fn route(command: &ArgMatches, node: Option<&str>) -> Result<Route, S
     let unavailable =
         || Err(format!("`{name}` acts on the machine that runs it, so `kubectl cairn` does not offer it"));
     Ok(match (noun, verb) {
-        ("example", _) => Route::Offline,
+        ("example", _) | ("key", "generate") => Route::Offline,
         ("explain", _) => Route::Explain,
         ("meta", "backup") | ("upgrade", "finalize") => Route::Forwarded,
         ("osd", "create") => return Err("disks are added with the chart's `osds`, or with `disk add`".to_owned()),

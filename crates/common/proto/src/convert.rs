@@ -271,6 +271,7 @@ impl From<(VolumeId, &VolumeFence)> for meta::VolumeFence {
             context: fence.context.0,
             limits: Some(fence.limits.into()).filter(|limits| *limits != meta::VolumeLimits::default()),
             moving: fence.moving,
+            encrypted: fence.encrypted,
         }
     }
 }
@@ -286,6 +287,7 @@ impl From<meta::VolumeFence> for (VolumeId, VolumeFence) {
             context: SnapId(fence.context),
             limits: fence.limits.unwrap_or_default().into(),
             moving: fence.moving,
+            encrypted: fence.encrypted,
         };
         (VolumeId(fence.volume), config)
     }
@@ -601,6 +603,7 @@ mod tests {
             context: SnapId(2),
             limits: VolumeLimits { iops: 100, bandwidth: 1 << 20, burst_s: 5 },
             moving: true,
+            encrypted: true,
         };
         map.volumes.insert(VolumeId(7), fence);
         map

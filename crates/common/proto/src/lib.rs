@@ -38,9 +38,27 @@ macro_rules! generated {
     };
 }
 
+/// Includes a package whose messages carry secrets, together with their redacted `Debug` impls.
+macro_rules! sensitive_package {
+    ($(#[$doc:meta])* $name:ident, $package:literal) => {
+        $(#[$doc])*
+        #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
+        pub mod $name {
+            tonic::include_proto!($package);
+            include!(concat!(env!("OUT_DIR"), "/", $package, ".redacted.rs"));
+        }
+    };
+}
+
 /// Generated code refers to other packages by relative path, so packages that use each other's messages are nested at their
 /// full depth.
 mod cairn {
+    pub(crate) mod attach {
+        sensitive_package!(
+            /// `cairn.attach.v1`: the node's data daemon.
+            v1, "cairn.attach.v1"
+        );
+    }
     pub(crate) mod meta {
         generated!(
             /// `cairn.meta.v1`: the metadata service.
@@ -54,13 +72,10 @@ mod cairn {
         }
     }
 }
+pub use cairn::attach::v1 as attach;
 pub use cairn::meta::raft::v1 as meta_raft;
 pub use cairn::meta::v1 as meta;
 
-generated!(
-    /// `cairn.attach.v1`: the node's data daemon.
-    attach, "cairn.attach.v1"
-);
 generated!(
     /// etcd v3: key-value records.
     mvccpb, "mvccpb"
@@ -77,18 +92,6 @@ generated!(
     /// `pluginregistration`: how the agent (or a kubelet) finds plugins.
     registration, "pluginregistration"
 );
-
-/// Includes a package whose messages carry secrets, together with their redacted `Debug` impls.
-macro_rules! sensitive_package {
-    ($(#[$doc:meta])* $name:ident, $package:literal) => {
-        $(#[$doc])*
-        #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
-        pub mod $name {
-            tonic::include_proto!($package);
-            include!(concat!(env!("OUT_DIR"), "/", $package, ".redacted.rs"));
-        }
-    };
-}
 
 sensitive_package!(
     /// `csi.v1`: the Container Storage Interface.
@@ -113,6 +116,10 @@ pub mod csi_addons {
         /// `volumegroup`: volume groups.
         volumegroup, "volumegroup"
     );
+    sensitive_package!(
+        /// `encryptionkeyrotation`: rotation of a volume's key.
+        encryptionkeyrotation, "encryptionkeyrotation"
+    );
 
     /// The path by which the generated code refers to the CSI package.
     mod csi {
@@ -135,5 +142,8 @@ mod tests {
         let mount =
             csi::volume_capability::MountVolume { mount_flags: vec!["password=x".into()], ..Default::default() };
         assert!(!format!("{:?}", Some(mount)).contains("password"));
+        let export = crate::attach::ExportRequest { data_keys: vec!["hunter2".into()], ..Default::default() };
+        let rekey = crate::attach::RekeyRequest { data_key: "hunter2".into(), ..Default::default() };
+        assert!(!format!("{export:?} {rekey:?}").contains("hunter2"));
     }
 }

@@ -288,6 +288,9 @@ pub struct VolumeFence {
     pub limits: VolumeLimits,
     /// The exclusively attached node should migrate the volume to another pool. OSDs ignore this.
     pub moving: bool,
+    /// Its data is ciphertext. OSDs refuse reads and writes of a client that does not know this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 }
 
 /// The lifecycle phase of a snapshot.

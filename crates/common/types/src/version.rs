@@ -59,6 +59,7 @@ features! {
     ObservedRetention = 4, "observed-retention", "trash retention that is counted across restarts";
     ReadOnlyReplay = 4, "read-only-replay", "read-only mounts of filesystems whose journal needs a replay";
     GrowingOsds = 4, "growing-osds", "OSDs that grow with their disks";
+    Encryption = 5, "encryption", "encrypted volumes";
 }
 
 /// The replicated number that gates every new format and behaviour. It never goes down.

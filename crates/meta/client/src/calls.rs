@@ -534,4 +534,6 @@ mutating!(
     CreateSnapshotGroupV2Request,
     ReportFreezeRequest,
     GrowOsdRequest,
+    RewrapVolumeKeysRequest,
+    RekeyVolumeRequest,
 );

@@ -1,9 +1,9 @@
-//! The `Extensions` service: calls that need cluster version 4. A `_v2` call that uses no new option is sent as the
+//! The `Extensions` service: calls that need cluster version 4 or 5. A `_v2` call that uses no new option is sent as the
 //! call that it extends, so callers need not know the cluster's version.
 
 use cairn_proto::meta;
 use cairn_proto::meta::extensions_client::ExtensionsClient;
-use cairn_types::{BLOCK_SIZE, Feature};
+use cairn_types::{BLOCK_SIZE, Feature, VolumeId};
 
 use crate::calls::{ATTACH_ATTEMPT, ATTACH_TIMEOUT, ATTEMPT, TIMEOUT};
 use crate::{MetaClient, MetaError};
@@ -17,15 +17,18 @@ macro_rules! send {
 }
 
 impl MetaClient {
-    /// Creates a volume with a sector size.
+    /// Creates a volume with a sector size or a data key.
     ///
     /// # Errors
-    /// [`MetaError`]; 512-byte sectors are refused until the upgrade is finalized.
+    /// [`MetaError`]; 512-byte sectors and keys are refused until the upgrade is finalized.
     pub async fn create_volume_v2(
         &self,
         request: meta::CreateVolumeV2Request,
     ) -> Result<meta::CreateVolumeReply, MetaError> {
         let extended = match request.sector_size {
+            _ if request.key_id != 0 || !request.envelopes.is_empty() => {
+                self.require_feature(Feature::Encryption).await.map(|()| true)?
+            }
             0 => false,
             BLOCK_SIZE => self.cluster_version().await?.allows(Feature::SectorSize),
             _ => self.require_feature(Feature::SectorSize).await.map(|()| true)?,
@@ -100,5 +103,49 @@ impl MetaClient {
     /// [`MetaError`].
     pub async fn grow_osd(&self, request: meta::GrowOsdRequest) -> Result<meta::GrowOsdReply, MetaError> {
         send!(self, grow_osd, request, TIMEOUT, ATTEMPT)
+    }
+
+    /// The wrapped keys of an encrypted volume and its snapshots. `data` is the `data_id()` of either.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub async fn volume_keys(&self, data: VolumeId) -> Result<meta::VolumeKeys, MetaError> {
+        let call = |channel, request| async move { ExtensionsClient::new(channel).get_volume_keys(request).await };
+        self.call_upgraded(TIMEOUT, ATTEMPT, meta::GetVolumeKeysRequest { data: data.0 }, call).await
+    }
+
+    /// A page of the encrypted volumes, with their wrapped keys. It is empty until the upgrade is finalized.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub async fn list_volume_keys(
+        &self,
+        request: meta::ListVolumeKeysRequest,
+    ) -> Result<meta::ListVolumeKeysReply, MetaError> {
+        if !self.cluster_version().await?.allows(Feature::Encryption) {
+            return Ok(meta::ListVolumeKeysReply::default());
+        }
+        let call = |channel, request| async move { ExtensionsClient::new(channel).list_volume_keys(request).await };
+        self.call_upgraded(TIMEOUT, ATTEMPT, request, call).await
+    }
+
+    /// Replaces the wrapped keys of an encrypted volume, unless they have changed since they were read.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub async fn rewrap_volume_keys(
+        &self,
+        request: meta::RewrapVolumeKeysRequest,
+    ) -> Result<meta::RewrapVolumeKeysReply, MetaError> {
+        send!(self, rewrap_volume_keys, request, TIMEOUT, ATTEMPT)
+    }
+
+    /// Switches an attached volume to a new data key. The map must allow [`Feature::Encryption`]. Use
+    /// `cairn_client::Holding::rekey`, which handles a lost reply.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub async fn rekey_volume(&self, request: meta::RekeyVolumeRequest) -> Result<meta::EnterPoolReply, MetaError> {
+        send!(self, rekey_volume, request, ATTACH_TIMEOUT, ATTACH_ATTEMPT)
     }
 }

@@ -105,6 +105,10 @@ fn calls(client: &MetaClient) {
 }
 
 fn extensions(client: &MetaClient) {
+    gives::<meta::VolumeKeys>(client.volume_keys(a::<VolumeId>()));
+    gives::<meta::ListVolumeKeysReply>(client.list_volume_keys(a::<meta::ListVolumeKeysRequest>()));
+    gives::<meta::RewrapVolumeKeysReply>(client.rewrap_volume_keys(a::<meta::RewrapVolumeKeysRequest>()));
+    gives::<meta::EnterPoolReply>(client.rekey_volume(a::<meta::RekeyVolumeRequest>()));
     gives::<meta::CreateVolumeReply>(client.create_volume_v2(a::<meta::CreateVolumeV2Request>()));
     gives::<meta::ChangeVolumeReply>(client.set_sector_size(a::<meta::SetSectorSizeRequest>()));
     gives::<meta::CreateSnapshotReply>(client.create_snapshot_v2(a::<meta::CreateSnapshotV2Request>()));

@@ -18,7 +18,7 @@ use crate::network_fence::checked_addresses;
 use crate::refusal::{Outcome, Refusal};
 use crate::state::StateRead;
 use crate::volume::{describe_volume, required, shown};
-use crate::{keys, record, relocation, sectors, snapshot};
+use crate::{encryption, keys, record, relocation, sectors, snapshot};
 
 /// Prefix of node names that denote an administrative program. Such a program may attach a volume while it runs.
 pub(crate) const PROGRAM: &str = "admin:";
@@ -243,6 +243,7 @@ impl Machine {
                 return Err(Refusal::precondition(message).into());
             }
         };
+        encryption::prune(&ctx.state, &mut record)?;
         self.write_attachments(ctx, &record)?;
         self.unpin(ctx, &parents)?;
         Ok(DetachReply {})
@@ -279,6 +280,7 @@ impl Machine {
         relocation::arrive(volume);
         let parents = std::mem::take(&mut volume.parents);
         if !parents.is_empty() {
+            encryption::prune(&ctx.state, &mut record)?;
             self.write_volume(ctx, &record);
             self.unpin(ctx, &parents)?;
         }

@@ -19,6 +19,7 @@ mod change;
 mod clock;
 pub mod conditions;
 mod copies;
+pub mod encryption;
 pub mod health;
 mod health_placement;
 mod history;

@@ -21,6 +21,7 @@ use prost::Message;
 use uuid::Uuid;
 
 use crate::clock;
+use crate::encryption::Requested;
 use crate::history::{History, Touched};
 use crate::index::Index;
 use crate::keys;
@@ -352,7 +353,9 @@ impl Machine {
             Payload::ChangePlacement(r) => Answer::ChangePlacement(self.change_placement(ctx, &r)?),
             Payload::ChangeSettings(r) => Answer::ChangeSettings(self.change_settings(ctx, &r)?),
             Payload::CreatePool(r) => Answer::CreatePool(self.create_pool(ctx, r)?),
-            Payload::CreateVolume(r) => Answer::CreateVolume(self.create_volume(ctx, r, None)?),
+            Payload::CreateVolume(r) => {
+                Answer::CreateVolume(self.create_volume(ctx, r, None, &Requested::default())?)
+            }
             Payload::ResizeVolume(r) => Answer::ResizeVolume(self.resize_volume(ctx, &r)?),
             Payload::DeleteVolume(r) => Answer::DeleteVolume(self.delete_volume(ctx, &r)?),
             Payload::ChangeVolume(r) => Answer::ChangeVolume(self.change_volume(ctx, r)?),
@@ -390,6 +393,8 @@ impl Machine {
             Payload::ReportFreeze(r) => Answer::ReportFreeze(self.report_freeze(ctx, r)?),
             Payload::GrowOsd(r) => Answer::GrowOsd(self.grow_osd(ctx, &r)?),
             Payload::AdvanceUptime(r) => Answer::PurgeTrash(self.advance_uptime(ctx, r)?),
+            Payload::RewrapVolumeKeys(r) => Answer::RewrapVolumeKeys(self.rewrap_volume_keys(ctx, &r)?),
+            Payload::RekeyVolume(r) => Answer::EnterPool(self.rekey_volume(ctx, r)?),
             Payload::KvPut(_)
             | Payload::KvDeleteRange(_)
             | Payload::KvTxn(_)

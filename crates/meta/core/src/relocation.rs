@@ -143,13 +143,20 @@ impl Machine {
         }
         let pool = pool::named(&self.map, &volume.moves_to)?.clone();
         self.check_move(&ctx.state, &record, &pool)?;
-        let moved = self.switch_location(ctx, record, &pool)?;
+        let moved = self.switch_location(ctx, record, &pool, volume.key_id)?;
         Ok(EnterPoolReply { volume: Some(shown(&moved)), epoch: self.coming_epoch().0 })
     }
 
     /// In one epoch: moves the generation from the old location to the new one, and snapshots the old data. No client can
-    /// write there any more: earlier generations are fenced, and the exclusive one has finished its writes.
-    fn switch_location(&mut self, ctx: &mut ApplyCtx<'_>, mut old: VolumeRecord, pool: &Pool) -> Outcome<VolumeRecord> {
+    /// write there any more: earlier generations are fenced, and the exclusive one has finished its writes. `key_id` is the
+    /// data key of the new location.
+    pub(crate) fn switch_location(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        mut old: VolumeRecord,
+        pool: &Pool,
+        key_id: u64,
+    ) -> Outcome<VolumeRecord> {
         let of = old.volume.clone().unwrap_or_default();
         let last = self.next_snapshot();
         let mark = snapshot_mark(last, SnapPhase::Ready);
@@ -164,6 +171,7 @@ impl Machine {
             size: of.size,
             created_at_s: ctx.now_s,
             phase: mark.phase,
+            key_id: of.key_id,
             ..Snapshot::default()
         };
         // This snapshot has no name, and is deleted with its last reader.
@@ -176,13 +184,14 @@ impl Machine {
 
         let id = VolumeId(self.cluster.next_volume);
         self.cluster.next_volume += 1;
-        let mut volume = Volume { data: id.0, parents, snap_context: 0, ..of };
+        let mut volume = Volume { data: id.0, parents, snap_context: 0, key_id, ..of };
         self.put_into(&mut volume, pool);
         ctx.state.put(keys::volume_data(VolumeId(volume.id)), id.0.to_be_bytes().to_vec());
         let new = VolumeRecord {
             volume: Some(volume),
             next_generation: old.next_generation,
             publications: std::mem::take(&mut old.publications),
+            envelopes: std::mem::take(&mut old.envelopes),
             ..VolumeRecord::default()
         };
 

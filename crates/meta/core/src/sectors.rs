@@ -8,6 +8,7 @@ use cairn_proto::meta::{
 use cairn_types::BLOCK_SIZE;
 use cairn_types::volume::AttachMode;
 
+use crate::encryption::Requested;
 use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Outcome, Refusal};
 use crate::volume::{describe_volume, required, shown};
@@ -38,7 +39,8 @@ impl Machine {
         request: CreateVolumeV2Request,
     ) -> Outcome<CreateVolumeReply> {
         let wanted = (request.sector_size != 0).then(|| stored(request.sector_size)).transpose()?;
-        let reply = self.create_volume(ctx, request.volume.unwrap_or_default(), wanted)?;
+        let key = Requested { key_id: request.key_id, envelopes: request.envelopes };
+        let reply = self.create_volume(ctx, request.volume.unwrap_or_default(), wanted, &key)?;
         let differing = reply.volume.as_ref().filter(|volume| wanted.is_some_and(|size| size != volume.sector_size));
         if let Some(existing) = differing {
             let (name, has) = (&existing.name, existing.sector_bytes());

@@ -232,7 +232,7 @@ impl Machine {
             return Err(Refusal::precondition(format!("snapshot `{}` is not complete", snapshot.name)));
         }
         let (volume, pool) = (snapshot.data_id().0, snapshot.pool);
-        let nearest = Parent { volume, pool, snapshot: snapshot.id, size: snapshot.size };
+        let nearest = Parent { volume, pool, snapshot: snapshot.id, size: snapshot.size, key_id: snapshot.key_id };
         let further = source.parents.iter().map(|parent| Parent { size: parent.size.min(snapshot.size), ..*parent });
         let parents: Vec<Parent> = std::iter::once(nearest).chain(further).collect();
         if parents.len() > GENERATIONS && !self.map.allows(Feature::DeepClones) {

@@ -20,6 +20,10 @@ pub fn feature_of(payload: &Payload) -> Option<Feature> {
         Payload::MuteHealth(request) if !mutes::FIRST_CODES.contains(&request.code.as_str()) => {
             Some(Feature::MuteNewChecks)
         }
+        Payload::CreateVolumeV2(request) if request.key_id != 0 || !request.envelopes.is_empty() => {
+            Some(Feature::Encryption)
+        }
+        Payload::RewrapVolumeKeys(_) | Payload::RekeyVolume(_) => Some(Feature::Encryption),
         Payload::CreateVolumeV2(_) | Payload::SetSectorSize(_) => Some(Feature::SectorSize),
         Payload::CreateSnapshotV2(request) if !request.skip_freeze => Some(Feature::SnapshotNamesPerVolume),
         Payload::CreateSnapshotV2(_) | Payload::CreateSnapshotGroupV2(_) | Payload::ReportFreeze(_) => {

@@ -16,6 +16,7 @@ use cairn_types::{BLOCK_SIZE, Feature, Generation, Incarnation, OsdId, PgId, Poo
 
 use crate::capacity::{available, has_space, human};
 use crate::change;
+use crate::encryption::Requested;
 use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
@@ -45,6 +46,7 @@ pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
         context: SnapId(if shared { volume.snap_context } else { record.least_context }),
         limits: volume.limits.unwrap_or_default().into(),
         moving: !volume.moves_to.is_empty(),
+        encrypted: volume.key_id != 0,
     })
 }
 
@@ -119,6 +121,7 @@ impl Machine {
         ctx: &mut ApplyCtx<'_>,
         request: CreateVolumeRequest,
         sector_size: Option<u32>,
+        key: &Requested,
     ) -> Outcome<CreateVolumeReply> {
         check_name("volume", &request.name)?;
         change::check_labels(&request.labels)?;
@@ -135,6 +138,7 @@ impl Machine {
         ) {
             let existing = record::volume_known_as(&ctx.state, id)?.map(|record| shown(&record)).unwrap_or_default();
             if same_source(&existing, by) && (request.size == 0 || whole_blocks(request.size)? == existing.size) {
+                key.check_existing(&existing, true)?;
                 return Ok(CreateVolumeReply { volume: Some(existing), existed: true });
             }
         }
@@ -155,6 +159,7 @@ impl Machine {
             let existing = record::volume_known_as(&ctx.state, id)?
                 .ok_or_else(|| Corrupt::new(record::name_of(&keys::volume(id)), "the named volume", "nothing"))?;
             check_same(&shown(&existing), &request, source.map_or(0, source_id), &pool, size)?;
+            key.check_existing(&shown(&existing), source.is_some())?;
             return Ok(CreateVolumeReply { volume: Some(shown(&existing)), existed: true });
         }
         let what = format!("volume `{}` asks for {}", request.name, human(size));
@@ -167,6 +172,7 @@ impl Machine {
             }
             None => Vec::new(),
         };
+        let (key_id, envelopes) = key.resolve(&ctx.state, source, &parents)?;
         self.pin(ctx, &parents)?;
         let id = VolumeId(self.cluster.next_volume);
         self.cluster.next_volume += 1;
@@ -184,10 +190,11 @@ impl Machine {
             limits,
             source_snapshot: source.filter(|_| self.map.allows(Feature::DeepClones)).map_or(0, source_id),
             sector_size: sector_size.unwrap_or(source.map_or(0, |source| snapshot::shown(source).sector_size)),
+            key_id,
             ..Volume::default()
         };
         ctx.state.put(keys::volume_name(&volume.name), id.0.to_be_bytes().to_vec());
-        let record = VolumeRecord { volume: Some(volume), next_generation: 1, ..VolumeRecord::default() };
+        let record = VolumeRecord { volume: Some(volume), next_generation: 1, envelopes, ..VolumeRecord::default() };
         self.write_volume(ctx, &record);
         self.tallies.entry(pool.id).or_default().add(&shown(&record));
         Ok(CreateVolumeReply { volume: record.volume, existed: false })

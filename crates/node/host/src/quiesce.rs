@@ -93,7 +93,7 @@ mod tests {
     use cairn_proto::attach::attach_daemon_server::{AttachDaemon, AttachDaemonServer};
     use cairn_proto::attach::{
         ExportReply, ExportRequest, Exported, FlattenReply, FlattenRequest, InfoReply, InfoRequest, ListReply,
-        RefreshReply, RefreshRequest, UnexportReply,
+        RefreshReply, RefreshRequest, RekeyReply, RekeyRequest, UnexportReply,
     };
     use tokio_stream::wrappers::UnixListenerStream;
     use tonic::{Request, Response, Status};
@@ -118,6 +118,10 @@ mod tests {
 
         async fn refresh(&self, _: Request<RefreshRequest>) -> Result<Response<RefreshReply>, Status> {
             Err(Status::unimplemented("refresh"))
+        }
+
+        async fn rekey(&self, _: Request<RekeyRequest>) -> Result<Response<RekeyReply>, Status> {
+            Err(Status::unimplemented("rekey"))
         }
 
         type FlattenStream = tokio_stream::Empty<Result<FlattenReply, Status>>;

@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cairn_client::{AttachError, Claim, Holding, Options, SnapshotGate, Stall, Volume, VolumeError};
+use cairn_client::{
+    AttachError, Claim, DataKey, Holding, Keyring, Keys, Options, SnapshotGate, Stall, Volume, VolumeError,
+};
 use cairn_meta_client::{MapWatch, MetaClient, MetaError};
 use cairn_proto::meta;
 use cairn_types::map::Location;
-use cairn_types::{BLOCK_SIZE, Generation, NodeName, SnapId, VolumeId};
+use cairn_types::{BLOCK_SIZE, Feature, Generation, NodeName, SnapId, VolumeId};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, MutexGuard, RwLock, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -128,6 +130,8 @@ impl VolumeSource for Cluster {
         if request.continues.is_some() && !self.holds(&volume) {
             return Err(SourceError::Ended { volume: request.volume });
         }
+        // Before the attach, which would fence the volume's present user.
+        Keys::of_volume(&volume, &request.keyring)?;
         let (node, mode, steal) = (self.node.0.clone(), request.mode, request.steal);
         let claim = Claim { volume: request.volume, node, mode, steal, replaces: request.continues, restores: None };
         let (holding, volume) = Holding::attach_volume(&service, &claim).await?;
@@ -136,9 +140,17 @@ impl VolumeSource for Cluster {
             "volume attached"
         );
         let generation = holding.generation;
+        let keys = match Keys::of_volume(&volume, &request.keyring) {
+            Ok(keys) => keys,
+            // It was re-encrypted since the check above.
+            Err(missing) => {
+                service.end_session(request.volume, generation).await?;
+                return Err(missing.into());
+            }
+        };
         let device = ClusterDevice::open(
             request.volume,
-            holding,
+            Opening { holding, keys, keyring: request.keyring.clone() },
             self.maps.clone(),
             self.meta.clone(),
             self.lanes.least_loaded(),
@@ -190,12 +202,21 @@ struct ClusterDevice {
 
 struct Session {
     holding: Holding,
+    /// For the session that follows a pool move or a rekey.
+    keyring: Keyring,
     volume: Volume,
+}
+
+/// What a session is opened with. `keys` are those of `keyring` that belong to `holding`.
+struct Opening {
+    holding: Holding,
+    keys: Keys,
+    keyring: Keyring,
 }
 
 impl Session {
     fn open(
-        holding: Holding,
+        Opening { holding, keys, keyring }: Opening,
         maps: &MapWatch,
         meta: &MetaClient,
         lane: &Lane,
@@ -203,10 +224,11 @@ impl Session {
     ) -> Self {
         let _within = lane.runtime.enter();
         // An I/O error would cost the filesystem its mount. Requests that wait are served by a successor of the right build.
-        let (volume, gate) = Volume::open_gated(&holding, maps.clone(), meta.clone(), Options::default());
+        let (volume, gate) =
+            Volume::open_gated_with_keys(&holding, &keys, maps.clone(), meta.clone(), Options::default());
         // A gate that is dropped holds no snapshot back.
         drop(gates.send(gate));
-        Self { holding, volume }
+        Self { holding, keyring, volume }
     }
 }
 
@@ -317,10 +339,21 @@ impl AttachedDevice for ClusterDevice {
             let pool = volume.moves_to;
             let request = meta::MoveVolumeRequest { mutation: None, volume: by, pool, dry_run: true };
             self.meta.with_request_id(request_id).move_volume(request).await?;
-            self.enter_pool(request_id).await?;
+            self.relocate(request_id, None).await?;
         }
         self.copy_up(request_id, false, &mut |_| {}).await?;
         Ok(true)
+    }
+
+    async fn rekey(&self, key: DataKey, envelope: meta::KeyEnvelope, request_id: &str) -> Result<(), SourceError> {
+        self.meta.with_request_id(request_id).require_feature(Feature::Encryption).await?;
+        // Waiting could take hours, and the caller holds the volume's lock.
+        let Ok(_alone) = self.copying.try_lock() else {
+            let message =
+                format!("{} is being flattened, moved or re-encrypted; try again when that has ended", self.id);
+            return Err(SourceError::Refused { code: Code::FailedPrecondition, message });
+        };
+        self.relocate(request_id, Some((key, envelope))).await
     }
 
     async fn close(&self) {
@@ -334,11 +367,11 @@ fn is_moving(maps: &MapWatch, volume: VolumeId) -> bool {
 }
 
 impl ClusterDevice {
-    fn open(id: VolumeId, holding: Holding, maps: MapWatch, meta: MetaClient, lane: Arc<Lane>) -> Self {
-        let size = AtomicU64::new(holding.size);
-        let parents = AtomicUsize::new(holding.parents.len());
+    fn open(id: VolumeId, opening: Opening, maps: MapWatch, meta: MetaClient, lane: Arc<Lane>) -> Self {
+        let size = AtomicU64::new(opening.holding.size);
+        let parents = AtomicUsize::new(opening.holding.parents.len());
         let (gate_sender, gates) = mpsc::unbounded_channel();
-        let session = Arc::new(RwLock::new(Session::open(holding, &maps, &meta, &lane, &gate_sender)));
+        let session = Arc::new(RwLock::new(Session::open(opening, &maps, &meta, &lane, &gate_sender)));
         Self {
             id,
             size,
@@ -415,8 +448,12 @@ impl ClusterDevice {
         Ok(())
     }
 
-    /// Switches to a session in the volume's target pool. No request fails: new requests wait meanwhile.
-    async fn enter_pool(&self, request_id: &str) -> Result<(), SourceError> {
+    /// Switches to a session in the volume's target pool, or with a new key. No request fails: new requests wait meanwhile.
+    async fn relocate(
+        &self,
+        request_id: &str,
+        new_key: Option<(DataKey, meta::KeyEnvelope)>,
+    ) -> Result<(), SourceError> {
         let busy = |_| {
             let message =
                 format!("{} did not finish its in-flight requests within {} s", self.id, DRAIN_TIMEOUT.as_secs());
@@ -433,7 +470,16 @@ impl ClusterDevice {
         let entering = tokio::spawn(async move {
             // If this is refused, the old session continues: only it knows how size, snapshots and parents have changed since
             // the volume was attached.
-            let entered = session.holding.enter_pool(&asking, id).await?;
+            let mut keyring = session.keyring.clone();
+            let (holding, volume) = match new_key {
+                None => session.holding.enter_pool_volume(&asking, id).await?,
+                Some((key, envelope)) => {
+                    keyring.insert(key);
+                    session.holding.rekey(&asking, id, envelope).await?
+                }
+            };
+            // Only this attachment can change the volume's keys. If one were missing, OSDs would refuse the session.
+            let entered = Opening { holding, keys: Keys::of_volume(&volume, &keyring).unwrap_or_default(), keyring };
             let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta, &lane, &gates));
             drop(session);
             left.volume.close().await;
@@ -497,10 +543,11 @@ mod tests {
         let volume = Some(meta::Volume { id: 4, size: 4096, object_size: 4096, ..meta::Volume::default() });
         let attached = meta::AttachReply { volume, generation: 1, epoch: 9 };
         let holding = Holding::from_reply(&attached, cairn_types::SessionId(1), false).unwrap();
+        let opening = Opening { holding, keys: Keys::default(), keyring: Keyring::default() };
         let device =
-            ClusterDevice::open(VolumeId(4), holding, meta.watch_map(), meta, Lanes::start(1).unwrap().least_loaded());
+            ClusterDevice::open(VolumeId(4), opening, meta.watch_map(), meta, Lanes::start(1).unwrap().least_loaded());
         device.session.read().await.volume.grow_to(8192).await.unwrap();
-        let refused = device.enter_pool("test").await.unwrap_err();
+        let refused = device.relocate("test", None).await.unwrap_err();
         assert!(matches!(refused, SourceError::Refused { code: Code::FailedPrecondition, .. }), "{refused}");
         assert_eq!(device.session.read().await.volume.size(), 8192);
     }

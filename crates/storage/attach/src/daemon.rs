@@ -12,6 +12,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use cairn_client::{DataKey, Keyring};
+use cairn_proto::meta::KeyEnvelope;
 use cairn_types::volume::AttachMode;
 use cairn_types::{Generation, VolumeId};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
@@ -23,6 +25,7 @@ use crate::exporter::{Export, ExportError, ExportSpec, ExportState, Exporter, Re
 use crate::freeze::Freezer;
 use crate::health::LostDevice;
 use crate::keeper::KeeperClient;
+use crate::keys::KeptKeys;
 use crate::record::{self, Record, RecordError, RecordedEndpoint, Records};
 use crate::source::{AttachRequest, AttachedDevice, Attachment, SourceError, VolumeSource};
 
@@ -44,6 +47,7 @@ pub(crate) struct Daemon {
     pub(crate) shutdown: CancellationToken,
     pub(crate) tasks: TaskTracker,
     pub(crate) freezer: Freezer,
+    pub(crate) keys: KeptKeys,
     slots: Mutex<BTreeMap<VolumeId, Arc<Slot>>>,
     records: AsyncMutex<Records>,
 }
@@ -109,6 +113,7 @@ pub(crate) struct ExportParams {
     pub(crate) steal: bool,
     /// See [`crate::overlay`].
     pub(crate) overlay: bool,
+    pub(crate) keyring: Keyring,
     pub(crate) request_id: String,
 }
 
@@ -129,10 +134,12 @@ pub(crate) enum DaemonError {
     ConflictingExport { volume: VolumeId, exporter: String, mode: AttachMode },
     #[error("{volume} is not exported on this node")]
     NotExported { volume: VolumeId },
-    #[error("{volume} is attached in mode {mode:?}, not exclusively; detach it from all nodes, then flatten it")]
+    #[error("{volume} is attached in mode {mode:?}, not exclusively; detach it from all nodes, and try again")]
     NotExclusive { volume: VolumeId, mode: AttachMode },
     #[error("this node exports {MAX_EXPORTS} volumes already; unexport one first")]
     TooMany,
+    #[error("{volume} has had {} data keys since it was attached; detach it and attach it again", Keyring::MAX_KEYS)]
+    TooManyKeys { volume: VolumeId },
     #[error(transparent)]
     Source(#[from] SourceError),
     #[error(transparent)]
@@ -151,6 +158,7 @@ impl Daemon {
         shutdown: CancellationToken,
     ) -> Result<Self, DaemonError> {
         let records = record::load(&dir)?;
+        let keys = KeptKeys::new(keeper.clone());
         let freezer = Freezer { dir: dir.clone(), keeper, shutdown: shutdown.clone() };
         Ok(Self {
             node,
@@ -160,6 +168,7 @@ impl Daemon {
             shutdown,
             tasks: TaskTracker::new(),
             freezer,
+            keys,
             slots: Mutex::default(),
             records: AsyncMutex::new(records),
         })
@@ -205,8 +214,8 @@ impl Daemon {
             }
             self.end(&lock, params.volume, Removal::Force, &params.request_id).await?;
         }
-        let ExportParams { volume, mode, steal, request_id, .. } = params.clone();
-        let request = AttachRequest { volume, mode, steal, continues: None, request_id };
+        let ExportParams { volume, mode, steal, keyring, request_id, .. } = params.clone();
+        let request = AttachRequest { volume, mode, steal, continues: None, keyring, request_id };
         let mut held = self.source.attach(&request).await?;
         let record = Record {
             name: held.name.clone(),
@@ -221,6 +230,7 @@ impl Daemon {
             directory: self.directory(),
         };
         let made = async {
+            self.keys.set(volume, request.keyring).await?;
             if record.overlay {
                 held.device = crate::overlay::wrap(&self.dir, volume, held.device.clone(), false).await?;
             }
@@ -383,18 +393,45 @@ impl Daemon {
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(), DaemonError> {
         let lock = self.taken_over(self.lock(volume).await?, volume, request_id).await?;
-        let (Some(record), Some(active)) = (self.record(volume).await, lock.slot.active()) else {
-            return Err(DaemonError::NotExported { volume });
-        };
-        // The copy could overwrite the writes of other nodes: it is ordered only against this session's writes.
-        if record.mode != AttachMode::Exclusive {
-            return Err(DaemonError::NotExclusive { volume, mode: record.mode });
-        }
-        let device = active.device.clone();
-        drop((lock, active));
+        let device = self.exclusive_device(&lock, volume).await?;
+        drop(lock);
         device.flatten(request_id, progress).await?;
         tracing::info!(%volume, "clone flattened");
         Ok(())
+    }
+
+    /// The keeper gets the new key first: a successor needs it as soon as the volume has switched.
+    pub(crate) async fn rekey(
+        &self,
+        volume: VolumeId,
+        key: DataKey,
+        envelope: KeyEnvelope,
+        request_id: &str,
+    ) -> Result<(), DaemonError> {
+        let lock = self.taken_over(self.lock(volume).await?, volume, request_id).await?;
+        let device = self.exclusive_device(&lock, volume).await?;
+        let previous = self.keys.of(volume).await?;
+        if previous.keys().len() >= Keyring::MAX_KEYS {
+            return Err(DaemonError::TooManyKeys { volume });
+        }
+        self.keys.set(volume, previous.keys().cloned().chain([key.clone()]).collect()).await?;
+        let key_id = key.id();
+        device.rekey(key, envelope, request_id).await?;
+        tracing::info!(%volume, %key_id, "volume switched to a new data key; re-encrypting its data");
+        Ok(())
+    }
+
+    /// A copy could overwrite the writes of other nodes: it is ordered only against this session's writes.
+    async fn exclusive_device(
+        &self,
+        lock: &VolumeGuard,
+        volume: VolumeId,
+    ) -> Result<Arc<dyn AttachedDevice>, DaemonError> {
+        match (self.record(volume).await, lock.slot.active()) {
+            (Some(Record { mode: AttachMode::Exclusive, .. }), Some(active)) => Ok(active.device.clone()),
+            (Some(Record { mode, .. }), Some(_)) => Err(DaemonError::NotExclusive { volume, mode }),
+            _ => Err(DaemonError::NotExported { volume }),
+        }
     }
 
     pub(crate) async fn list(&self) -> Vec<ExportStatus> {
@@ -415,6 +452,7 @@ impl Daemon {
     pub(crate) async fn write(&self, volume: VolumeId, record: Option<Record>) -> Result<(), DaemonError> {
         if record.is_none() {
             crate::overlay::remove(&self.dir, volume).await;
+            self.keys.remove(volume).await;
         }
         let mut records = self.records.lock().await;
         let mut next = records.clone();
@@ -453,6 +491,9 @@ impl Daemon {
         let mut all = tokio::task::JoinSet::new();
         leaving.for_each(|one| drop(all.spawn(one)));
         all.join_all().await;
+        if let Err(error) = self.keys.keep().await {
+            tracing::error!(%error, "exiting, but the keeper process has no copy of the data keys; encrypted volumes will fail");
+        }
     }
 }
 
@@ -740,6 +781,7 @@ mod tests {
                 mode,
                 steal: false,
                 overlay: false,
+                keyring: Keyring::default(),
                 request_id: String::new(),
             };
             daemon.export(params).await.unwrap();
@@ -761,6 +803,7 @@ mod tests {
             mode: AttachMode::Exclusive,
             steal: false,
             overlay: false,
+            keyring: Keyring::default(),
             request_id: String::new(),
         };
         assert!(matches!(daemon.export(params).await, Err(DaemonError::Record(_))));

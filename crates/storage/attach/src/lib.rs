@@ -19,6 +19,7 @@ pub mod fuse;
 mod handover;
 mod health;
 pub mod keeper;
+mod keys;
 mod lanes;
 pub mod loop_device;
 mod mounts;

@@ -128,14 +128,23 @@ impl Daemon {
             let why = SourceError::Refused { code: Code::FailedPrecondition, message };
             return self.fail(lock, volume, &record, exporter.as_ref(), &why).await;
         }
+        // A volume that is not encrypted does not depend on this answer.
+        let kept_keys = self.keys.of(volume).await;
         let request = AttachRequest {
             volume,
             mode: record.mode,
             steal: false,
             continues: continued(&record),
+            keyring: kept_keys.as_ref().cloned().unwrap_or_default(),
             request_id: request_id.to_owned(),
         };
         let mut held = match self.source.attach(&request).await {
+            // The keeper has restarted too, for example with the machine. Only a new export request brings the keys.
+            Err(error @ SourceError::MissingKey(_)) => {
+                kept_keys?;
+                self.detach(volume, &record, request_id).await?;
+                return self.fail(lock, volume, &record, exporter.as_ref(), &error).await;
+            }
             Err(error) if error.ends_attachment() => {
                 return self.fail(lock, volume, &record, exporter.as_ref(), &error).await;
             }
@@ -212,7 +221,7 @@ impl Daemon {
     ) -> Result<(), DaemonError> {
         tracing::error!(
             %volume, %why,
-            "volume was fenced while this daemon was down; I/O fails now, because its attachment to this node has ended"
+            "the volume's attachment cannot be continued after a restart; I/O fails now"
         );
         let device: Arc<dyn AttachedDevice> = Arc::new(Fenced { size: record.size });
         let endpoint = record.endpoint.as_ref().expect("only exports with an endpoint are resumed").into();
@@ -252,7 +261,11 @@ impl Daemon {
                     "the keeper process does not hold this device open; a restart of the attach daemon would cause I/O errors"
                 );
             }
-            well = failure.is_none();
+            let keys = self.keys.keep().await;
+            if let Some(error) = keys.as_ref().err().filter(|_| well) {
+                tracing::error!(%error, "the keeper process lacks the data keys; a restart would fail encrypted volumes");
+            }
+            well = failure.is_none() && keys.is_ok();
         }
     }
 }

@@ -297,6 +297,8 @@ pub async fn teardown(dir: &Path, keeper_socket: &Path) -> Result<(), Error> {
             exporter.tear_down(volume).await.map_err(start)?;
         }
     }
+    // Without a keeper there is nothing to erase.
+    let _ = KeeperClient::new(keeper_socket).release(crate::keys::ENTRY);
     // A frozen filesystem keeps its device even when it is unmounted. The devices have failed, so no thaw waits for I/O.
     for volume in journal::volumes(dir).map_err(failed("listing freeze journals"))? {
         if let Some(journal) = Journal::try_lock(dir, volume).map_err(failed("opening a freeze journal"))? {

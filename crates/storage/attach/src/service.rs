@@ -4,11 +4,12 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use cairn_client::{DataKey, Keyring};
 use cairn_metrics::Outcomes;
 use cairn_proto::attach::attach_daemon_server::AttachDaemon;
 use cairn_proto::attach::{
     ExportReply, ExportRequest, Exported, FlattenReply, FlattenRequest, InfoReply, InfoRequest, ListReply, ListRequest,
-    RefreshReply, RefreshRequest, UnexportReply, UnexportRequest,
+    RefreshReply, RefreshRequest, RekeyReply, RekeyRequest, UnexportReply, UnexportRequest,
 };
 use cairn_types::VolumeId;
 use cairn_types::map::Location;
@@ -50,8 +51,15 @@ impl AttachDaemon for Service {
         };
         let span = span("export", &request_id, request.volume);
         let overlay = request.overlay && request.read_only;
-        let ExportRequest { volume, exporter, steal, .. } = request;
-        let params = ExportParams { volume: VolumeId(volume), exporter, mode, steal, overlay, request_id };
+        let ExportRequest { volume, exporter, steal, data_keys, .. } = request;
+        if data_keys.len() > Keyring::MAX_KEYS {
+            return Err(Status::invalid_argument(format!(
+                "an export request may have {} data keys",
+                Keyring::MAX_KEYS
+            )));
+        }
+        let keyring = data_keys.iter().map(|bytes| data_key(bytes)).collect::<Result<_, _>>()?;
+        let params = ExportParams { volume: VolumeId(volume), exporter, mode, steal, overlay, keyring, request_id };
         let daemon = self.daemon.clone();
         let exported = finish("export", span, async move { daemon.export(params).await }).await?;
         Ok(Response::new(ExportReply { exported: Some(exported.into()) }))
@@ -80,6 +88,18 @@ impl AttachDaemon for Service {
         let exported =
             finish("refresh", span, async move { daemon.refresh(VolumeId(volume), &request_id).await }).await?;
         Ok(Response::new(RefreshReply { exported: Some(exported.into()) }))
+    }
+
+    async fn rekey(&self, request: Request<RekeyRequest>) -> Result<Response<RekeyReply>, Status> {
+        let request_id = request_id(&request, &request.get_ref().request_id);
+        let request = request.into_inner();
+        let (volume, key) = (request.volume, data_key(&request.data_key)?);
+        let Some(envelope) = request.envelope.filter(|envelope| envelope.key_id == key.id().0) else {
+            return Err(Status::invalid_argument("the envelope of a rekey request must be that of its data key"));
+        };
+        let (span, daemon) = (span("rekey", &request_id, volume), self.daemon.clone());
+        finish("rekey", span, async move { daemon.rekey(VolumeId(volume), key, envelope, &request_id).await }).await?;
+        Ok(Response::new(RekeyReply {}))
     }
 
     type FlattenStream = Pin<Box<dyn Stream<Item = Result<FlattenReply, Status>> + Send>>;
@@ -111,6 +131,10 @@ impl AttachDaemon for Service {
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
+}
+
+fn data_key(bytes: &[u8]) -> Result<DataKey, Status> {
+    DataKey::from_bytes(bytes).ok_or_else(|| Status::invalid_argument(format!("a data key has {} bytes", DataKey::LEN)))
 }
 
 fn stopping() -> DaemonError {

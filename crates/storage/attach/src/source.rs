@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use cairn_client::{SnapshotGate, Stall};
+use cairn_client::{DataKey, Keyring, MissingKey, SnapshotGate, Stall};
+use cairn_proto::meta::KeyEnvelope;
 use cairn_types::volume::AttachMode;
 use cairn_types::{Generation, VolumeId};
 use tokio::sync::mpsc;
@@ -12,7 +13,7 @@ use tonic::Code;
 use crate::device::{BlockDevice, IoError};
 
 /// A node's request to attach a volume.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct AttachRequest {
     /// Volume to attach.
     pub volume: VolumeId,
@@ -23,6 +24,8 @@ pub struct AttachRequest {
     /// The generation of a predecessor's attachment, which is to be continued. If that attachment has ended, no new one is
     /// started, and the result is [`SourceError::Ended`].
     pub continues: Option<Generation>,
+    /// The data keys of an encrypted volume.
+    pub keyring: Keyring,
     /// Links the log lines of all services involved.
     pub request_id: String,
 }
@@ -61,6 +64,17 @@ pub trait AttachedDevice: BlockDevice {
     /// # Errors
     /// [`SourceError`]; the volume remains usable, and a retry continues the move.
     async fn move_to_pool(&self, request_id: &str) -> Result<bool, SourceError>;
+
+    /// Switches to a new data key. The existing data is then re-encrypted by [`Self::move_to_pool`]. Needs an exclusive
+    /// attachment.
+    ///
+    /// # Errors
+    /// [`SourceError`]; the volume remains usable with its present key.
+    async fn rekey(&self, _key: DataKey, _envelope: KeyEnvelope, _request_id: &str) -> Result<(), SourceError> {
+        let message =
+            "this export cannot be re-encrypted, because it is fenced or read-only; attach the volume again".into();
+        Err(SourceError::Refused { code: Code::FailedPrecondition, message })
+    }
 
     /// Closes the data session. The volume stays attached.
     async fn close(&self);
@@ -141,6 +155,9 @@ pub enum SourceError {
         /// The detached volume.
         volume: VolumeId,
     },
+    /// The request lacks a key of an encrypted volume.
+    #[error("{0}; attach it with --key-file, or give the CSI node plugin its key")]
+    MissingKey(#[from] MissingKey),
     /// There was no reply, so the outcome is unknown. A retry resolves it.
     #[error("{0}")]
     Unreachable(String),
@@ -160,7 +177,7 @@ impl SourceError {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable(_) => true,
-            Self::Ended { .. } => false,
+            Self::Ended { .. } | Self::MissingKey(_) => false,
             Self::Refused { code, .. } => {
                 matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::ResourceExhausted)
             }
@@ -174,7 +191,7 @@ impl SourceError {
             Self::Ended { .. } => true,
             // The volume is deleted, another node has it, or this node is fenced.
             Self::Refused { code, .. } => matches!(code, Code::NotFound | Code::FailedPrecondition),
-            Self::Unreachable(_) => false,
+            Self::Unreachable(_) | Self::MissingKey(_) => false,
         }
     }
 }

@@ -113,6 +113,7 @@ impl Core {
     pub fn new(config: Config, seed: u64) -> Self {
         assert!(config.object_size.is_power_of_two() && config.object_size >= BLOCK_SIZE);
         assert!(config.size.is_multiple_of(u64::from(BLOCK_SIZE)));
+        let fatal = (!config.ciphers_match()).then_some(IoError::BadAnswer(BadAnswer::NoKey));
         Self {
             size: config.size,
             context: config.snap_context,
@@ -129,7 +130,7 @@ impl Core {
             queued: VecDeque::new(),
             requests: Requests::default(),
             outputs: VecDeque::new(),
-            fatal: None,
+            fatal,
             seed,
         }
     }
@@ -260,6 +261,7 @@ impl Core {
         }
         match reply.result {
             Ok(body) => self.handle_body(now, seq, body),
+            Err(Refusal::Fenced) if self.lacks_keys() => self.fail_session(IoError::BadAnswer(BadAnswer::NoKey)),
             Err(Refusal::Fenced) => self.fail_session(IoError::Fenced),
             Err(Refusal::NoSnapshot) => self.fail_session(IoError::NoSnapshot),
             Err(refusal) => self.handle_refusal(now, seq, from, refusal),
@@ -317,14 +319,20 @@ impl Core {
 
     // ------------------------------------------------------------------------------------------------- answers
 
+    fn lacks_keys(&self) -> bool {
+        let fence = self.map.as_ref().and_then(|map| map.volumes.get(&self.config.volume));
+        fence.is_some_and(|fence| fence.encrypted) && !self.config.ciphers.is_for_encrypted()
+    }
+
     fn handle_body(&mut self, now: Duration, seq: u64, body: ReplyBody) {
         let request = self.requests.get_mut(seq).expect("looked up before");
         let result = match (&request.what, body) {
-            (ClientOp::Read { len, .. }, ReplyBody::Data(read)) => match verify(&read, *len) {
-                Ok(()) => match self.read_from_parents(now, seq, read) {
-                    Some(read) => Ok(read.data),
-                    None => return,
-                },
+            (ClientOp::Read { object, offset, len }, ReplyBody::Data(read)) => match verify(&read, *len) {
+                Ok(()) => {
+                    let read = self.config.decrypt(*object, *offset, read);
+                    let Some(read) = self.read_from_parents(now, seq, read) else { return };
+                    Ok(read.data)
+                }
                 Err(Unusable::Shape) => Err(IoError::BadAnswer(BadAnswer::Shape)),
                 Err(Unusable::Mismatch) if request.mismatches < MAX_MISMATCHES => {
                     request.mismatches += 1;

@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 mod barrier;
+mod ciphers;
 mod core;
 mod gate;
 mod op;
@@ -31,6 +32,7 @@ mod model;
 #[cfg(test)]
 mod stories;
 
+pub use crate::ciphers::Ciphers;
 pub use crate::core::{Core, Output, StallCause};
 pub use crate::op::{ABSENT, BadAnswer, Config, DATA, IoError, MAX_DATA, MAX_ZERO, Op, OpId, Parent, Timing, ZERO};
 pub use crate::throttle::Throttle;

@@ -1,6 +1,7 @@
 //! Runs the core against a model cluster that loses, duplicates, reorders and refuses messages. Checks that every write is
 //! executed once and in order, that every read returns an allowed value, and that all operations complete.
 
+mod encrypted;
 mod sectors;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +41,7 @@ pub(crate) fn config() -> Config {
         max_ops: 16,
         max_bytes: 40_000,
         max_requests: 6,
+        ciphers: crate::Ciphers::default(),
         timing: Timing::default(),
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use cairn_types::io::Refusal;
 use cairn_types::{BLOCK_SIZE, Bytes4k, Epoch, Generation, PoolId, SessionId, SnapId, VolumeId};
 
+use crate::ciphers::Ciphers;
 use crate::stripe::cover;
 
 /// Maximum bytes that one operation reads or writes.
@@ -152,6 +153,8 @@ pub struct Config {
     pub view: SnapId,
     /// The parents of a clone, nearest first. Blocks that the clone lacks are read from them.
     pub parents: Vec<Parent>,
+    /// The ciphers of the volume and its parents.
+    pub ciphers: Ciphers,
     /// Rejects writes without sending them.
     pub read_only: bool,
     /// Maximum concurrent operations.
@@ -268,4 +271,7 @@ pub enum BadAnswer {
     /// One end uses a feature, frame or operation that the other lacks. The session fails likewise.
     #[error("{0} and this build support different data-path features; run the same release of Cairn on both ends")]
     Features(cairn_types::OsdId),
+    /// The session lacks the keys of an encrypted volume, and fails likewise.
+    #[error("the volume is encrypted, and was opened without its keys")]
+    NoKey,
 }

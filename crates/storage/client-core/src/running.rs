@@ -173,10 +173,9 @@ fn copies(range: Bytes4k, own: &[Bytes], read: &[Bytes], config: &Config) -> Vec
         while at < own.len() {
             let end = (at..own.len()).find(|at| !wanted(*at)).unwrap_or(own.len());
             if end > at {
+                let (object, offset) = (object(&piece, config), piece.offset + at as u32 * BLOCK_SIZE);
                 let data = read.slice(at * block..end * block);
-                let checksums = data.chunks(block).map(block_checksum).collect();
-                let offset = piece.offset + at as u32 * BLOCK_SIZE;
-                pieces.push(ClientOp::Write { object: object(&piece, config), offset, data, checksums });
+                pieces.push(write(object, offset, data, config));
             }
             at = end + 1;
         }
@@ -185,12 +184,16 @@ fn copies(range: Bytes4k, own: &[Bytes], read: &[Bytes], config: &Config) -> Vec
 }
 
 fn writes(range: Bytes4k, data: Bytes, config: &Config) -> Vec<ClientOp> {
-    let write = |p: Piece| {
-        let data = data.slice(p.at as usize..p.at as usize + p.len as usize);
-        let checksums = data.chunks(BLOCK_SIZE as usize).map(block_checksum).collect();
-        ClientOp::Write { object: object(&p, config), offset: p.offset, data, checksums }
+    let piece = |p: Piece| {
+        write(object(&p, config), p.offset, data.slice(p.at as usize..p.at as usize + p.len as usize), config)
     };
-    cut(range, config.object_size).map(write).collect()
+    cut(range, config.object_size).map(piece).collect()
+}
+
+fn write(object: ObjectId, offset: u32, data: Bytes, config: &Config) -> ClientOp {
+    let data = config.encrypt(object, offset, data);
+    let checksums = data.chunks(BLOCK_SIZE as usize).map(block_checksum).collect();
+    ClientOp::Write { object, offset, data, checksums }
 }
 
 /// A zeroed range: whole blocks are zeroed, the edges are written with their outer bytes kept.

@@ -424,7 +424,8 @@ impl Driver {
             volume: self.config.volume,
             generation: self.config.generation,
         };
-        Hello { versions: PROTOCOL, features: 0, required: 0, cluster, identity, to: osd, shard: 0 }
+        let features = if self.config.ciphers.is_for_encrypted() { cairn_wire::FEATURE_ENCRYPTION } else { 0 };
+        Hello { versions: PROTOCOL, features, required: 0, cluster, identity, to: osd, shard: 0 }
     }
 }
 

@@ -113,12 +113,54 @@ impl Holding {
     /// # Errors
     /// [`AttachError`]: the volume stays in its pool, and its session continues there.
     pub async fn enter_pool(&self, meta: &MetaClient, volume: VolumeId) -> Result<Self, AttachError> {
+        Ok(self.relocate(meta, volume, None).await?.0)
+    }
+
+    /// Like [`Holding::enter_pool`], and also returns the volume in its new location.
+    ///
+    /// # Errors
+    /// As [`Holding::enter_pool`].
+    pub async fn enter_pool_volume(
+        &self,
+        meta: &MetaClient,
+        volume: VolumeId,
+    ) -> Result<(Self, meta::Volume), AttachError> {
+        self.relocate(meta, volume, None).await
+    }
+
+    /// Like [`Holding::enter_pool_volume`], but the volume stays in its pool, and its new location has the data key in
+    /// `envelope`. The old location becomes its parent, until all data is copied up. The cluster must allow
+    /// [`cairn_types::Feature::Encryption`].
+    ///
+    /// # Errors
+    /// As [`Holding::enter_pool`].
+    pub async fn rekey(
+        &self,
+        meta: &MetaClient,
+        volume: VolumeId,
+        envelope: meta::KeyEnvelope,
+    ) -> Result<(Self, meta::Volume), AttachError> {
+        self.relocate(meta, volume, Some(envelope)).await
+    }
+
+    async fn relocate(
+        &self,
+        meta: &MetaClient,
+        volume: VolumeId,
+        envelope: Option<meta::KeyEnvelope>,
+    ) -> Result<(Self, meta::Volume), AttachError> {
         let meta = meta.with_own_session();
         let by = Some(meta::volume_ref::By::Id(volume.0));
         let (volume, generation) = (Some(meta::VolumeRef { by }), self.generation.0);
-        let request = meta::EnterPoolRequest { mutation: None, volume, generation };
         let meta::EnterPoolReply { volume, epoch } = loop {
-            match meta.enter_pool(request.clone()).await {
+            let (volume, envelope) = (volume.clone(), envelope.clone());
+            let answer = match envelope {
+                None => meta.enter_pool(meta::EnterPoolRequest { mutation: None, volume, generation }).await,
+                Some(_) => {
+                    meta.rekey_volume(meta::RekeyVolumeRequest { mutation: None, volume, generation, envelope }).await
+                }
+            };
+            match answer {
                 Err(error) if !error.is_decided() => {
                     tracing::warn!(%error, "cannot confirm the volume's pool yet; its I/O waits for the metadata service");
                     tokio::time::sleep(RETRY_INTERVAL).await;
@@ -126,7 +168,8 @@ impl Holding {
                 answer => break answer?,
             }
         };
-        Self::from_reply(&meta::AttachReply { volume, generation, epoch }, new_session(), self.read_only)
+        let reply = meta::AttachReply { volume, generation, epoch };
+        Ok((Self::from_reply(&reply, new_session(), self.read_only)?, reply.volume.unwrap_or_default()))
     }
 
     /// For reading a volume's block status only, without attaching it. The volume may be attached elsewhere. It must have

@@ -12,10 +12,13 @@
 mod driver;
 mod gate;
 mod holding;
+mod keys;
 mod volume;
 
+pub use cairn_cipher::{DataKey, KeyId, Keyring};
 pub use cairn_client_core::{ABSENT, DATA, IoError, MAX_DATA, MAX_ZERO, Parent, Timing, ZERO};
 pub use cairn_rpc::{Address, Backoff};
 pub use gate::{SnapshotBatch, SnapshotGate};
 pub use holding::{AttachError, Claim, Holding};
+pub use keys::{Keys, MissingKey};
 pub use volume::{Options, Stall, Volume, VolumeError};

@@ -11,9 +11,9 @@ use cairn_rpc::Backoff;
 use cairn_types::SnapId;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::Holding;
 use crate::driver::{Command, Control, Driver};
 use crate::gate::{self, SnapshotGate};
+use crate::{Holding, Keys};
 
 /// Limits and timeouts of an open volume.
 #[derive(Clone, Copy, Debug)]
@@ -99,7 +99,19 @@ impl Volume {
     /// protocol version is incompatible.
     #[must_use]
     pub fn open(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
-        let (volume, driver) = Self::new(holding, maps, meta, options, false);
+        Self::open_with_keys(holding, &Keys::default(), maps, meta, options)
+    }
+
+    /// Like [`Volume::open`], for a volume or snapshot that may be encrypted. Without keys, only its block status can be read.
+    #[must_use]
+    pub fn open_with_keys(
+        holding: &Holding,
+        keys: &Keys,
+        maps: MapWatch,
+        meta: Option<MetaClient>,
+        options: Options,
+    ) -> Self {
+        let (volume, driver) = Self::new(holding, keys, maps, meta, options, false);
         tokio::spawn(driver.run());
         volume
     }
@@ -107,7 +119,7 @@ impl Volume {
     /// Like [`Volume::open`], but a request that needs an incompatible OSD waits, and the cause is logged as an error.
     #[must_use]
     pub fn open_waiting(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
-        let (volume, driver) = Self::new(holding, maps, meta, options, true);
+        let (volume, driver) = Self::new(holding, &Keys::default(), maps, meta, options, true);
         tokio::spawn(driver.run());
         volume
     }
@@ -116,7 +128,19 @@ impl Volume {
     /// That is the time to flush a cache above the volume. Snapshots of a read-only session never wait.
     #[must_use]
     pub fn open_gated(holding: &Holding, maps: MapWatch, meta: MetaClient, options: Options) -> (Self, SnapshotGate) {
-        let (volume, mut driver) = Self::new(holding, maps.clone(), Some(meta.clone()), options, true);
+        Self::open_gated_with_keys(holding, &Keys::default(), maps, meta, options)
+    }
+
+    /// Like [`Volume::open_gated`], for a volume that may be encrypted.
+    #[must_use]
+    pub fn open_gated_with_keys(
+        holding: &Holding,
+        keys: &Keys,
+        maps: MapWatch,
+        meta: MetaClient,
+        options: Options,
+    ) -> (Self, SnapshotGate) {
+        let (volume, mut driver) = Self::new(holding, keys, maps.clone(), Some(meta.clone()), options, true);
         let (gate, gate_driver) = gate::pair(volume.control.clone(), maps, meta);
         if !holding.read_only {
             driver.set_gate(gate_driver);
@@ -127,6 +151,7 @@ impl Volume {
 
     fn new(
         holding: &Holding,
+        keys: &Keys,
         maps: MapWatch,
         meta: Option<MetaClient>,
         options: Options,
@@ -144,6 +169,7 @@ impl Volume {
             read_only: holding.read_only,
             view: holding.view,
             parents: holding.parents.clone(),
+            ciphers: keys.0.clone(),
             max_ops: options.max_ops,
             max_bytes: options.max_bytes,
             max_requests: options.max_requests,

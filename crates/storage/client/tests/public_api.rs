@@ -131,3 +131,20 @@ fn nothing_is_added(volume: VolumeError, io: IoError, options: Options) {
     | IoError::BadAnswer(_)) = io;
     let Options { max_ops: _, max_bytes: _, max_requests: _, timing: _, dial_deadline: _, backoff: _ } = options;
 }
+
+fn encryption(holding: &Holding, missing: cairn_client::MissingKey, mut keyring: cairn_client::Keyring) {
+    use cairn_client::{DataKey, KeyId, Keyring, Keys, MissingKey, SnapshotGate};
+    type Relocated = Result<(Holding, meta::Volume), AttachError>;
+    let _: fn(&[u8]) -> Option<DataKey> = DataKey::from_bytes;
+    let _: (KeyId, &[u8; 64]) = (a::<&DataKey>().id(), a::<&DataKey>().expose());
+    keyring.insert(a::<DataKey>());
+    let _: (Option<&DataKey>, bool, usize) = (keyring.get(KeyId(a::<u64>())), keyring.is_empty(), keyring.keys().len());
+    let _: fn(&meta::Volume, &Keyring) -> Result<Keys, MissingKey> = Keys::of_volume;
+    let _: fn(&meta::GetSnapshotReply, &Keyring) -> Result<Keys, MissingKey> = Keys::of_snapshot;
+    let _: fn(&meta::Volume) -> Option<Keys> = Keys::for_copy_up;
+    let _: (String, KeyId) = (missing.subject, missing.id);
+    let _: fn(&Holding, &Keys, MapWatch, Option<MetaClient>, Options) -> Volume = Volume::open_with_keys;
+    let _: fn(&Holding, &Keys, MapWatch, MetaClient, Options) -> (Volume, SnapshotGate) = Volume::open_gated_with_keys;
+    gives::<Relocated>(holding.enter_pool_volume(a::<&MetaClient>(), a::<VolumeId>()));
+    gives::<Relocated>(holding.rekey(a::<&MetaClient>(), a::<VolumeId>(), a::<meta::KeyEnvelope>()));
+}

@@ -23,7 +23,7 @@ use crate::output::{
     ReadToken, StopReason,
 };
 use crate::peers::{HEARTBEAT_MS, Peers};
-use crate::pg::{Ctx, LoadError, Pg, check_record_versions, is_ahead};
+use crate::pg::{Ctx, LoadError, Pg, check_record_versions, is_ahead, needs_key};
 
 /// Maximum number of client requests that wait for a newer map.
 const MAX_WAITING: usize = 1024;
@@ -52,7 +52,7 @@ pub struct OsdCore {
     tick_state: tick::TickState,
     /// Offset of the first tick, so that OSDs that start together do not send heartbeats together.
     phase_ms: u64,
-    waiting: VecDeque<(ConnId, ClientRequest)>,
+    waiting: VecDeque<(ConnId, ClientRequest, bool)>,
     early: VecDeque<(OsdId, Incarnation, PeerMessage)>,
     needed: Epoch,
     room: Room,
@@ -160,13 +160,19 @@ impl OsdCore {
         for (from, incarnation, message) in std::mem::take(&mut self.early) {
             self.handle_peer(self.now, from, incarnation, message);
         }
-        for (conn, request) in std::mem::take(&mut self.waiting) {
-            self.handle_client(self.now, conn, request);
+        for (conn, request, encrypts) in std::mem::take(&mut self.waiting) {
+            self.handle_request(self.now, conn, request, encrypts);
         }
     }
 
-    /// Handles a client request. Every request is eventually answered, unless its connection closes first.
+    /// [`Self::handle_request`] for a client that has no keys.
     pub fn handle_client(&mut self, now: Time, conn: ConnId, request: ClientRequest) {
+        self.handle_request(now, conn, request, false);
+    }
+
+    /// Handles a client request. Every request is eventually answered, unless its connection closes first. `encrypts`: the
+    /// client said in its handshake that it knows the volume to be encrypted.
+    pub fn handle_request(&mut self, now: Time, conn: ConnId, request: ClientRequest, encrypts: bool) {
         self.now = self.now.max(now);
         if self.stopped {
             return;
@@ -179,8 +185,11 @@ impl OsdCore {
                 self.refuse(conn, &request, Refusal::Busy);
             } else {
                 self.need_map(request.epoch);
-                self.waiting.push_back((conn, request));
+                self.waiting.push_back((conn, request, encrypts));
             }
+        } else if !encrypts && needs_key(&self.map, &request) {
+            // The only permanent refusal that ends the session of a client of any release.
+            self.refuse(conn, &request, Refusal::Fenced);
         } else if self.pgs.contains_key(&request.pg) {
             self.out.client_at = self.now;
             self.with(request.pg, |pg, ctx| pg.handle_client(ctx, conn, request));

@@ -48,8 +48,8 @@ const MISMATCH_LOG_MS: u64 = 10_000;
 /// A network event for the core.
 #[derive(Debug)]
 pub(crate) enum Arrival {
-    /// A client's request.
-    Request(ConnId, ClientRequest),
+    /// A client's request, and whether the client knows its volume to be encrypted.
+    Request(ConnId, ClientRequest, bool),
     /// An OSD's message.
     Peer(OsdId, Incarnation, PeerMessage),
     /// The connection to an OSD broke.
@@ -95,14 +95,16 @@ struct Open {
 enum Side {
     /// Accepted, but no hello received yet.
     Unknown,
-    Client,
+    Client {
+        encrypts: bool,
+    },
     PeerIn(OsdId, Incarnation),
     PeerOut(OsdId),
 }
 
 impl Side {
     fn uses_client_slot(self) -> bool {
-        matches!(self, Self::Unknown | Self::Client)
+        matches!(self, Self::Unknown | Self::Client { .. })
     }
 }
 
@@ -404,7 +406,9 @@ impl Network {
             (Event::Hello(hello), Side::Unknown) => {
                 self.unsent.push(token);
                 open.side = match hello.identity {
-                    Identity::Client { .. } => Side::Client,
+                    Identity::Client { .. } => {
+                        Side::Client { encrypts: hello.features & cairn_wire::FEATURE_ENCRYPTION != 0 }
+                    }
                     Identity::Osd { id, incarnation } => {
                         self.client_slots -= 1;
                         // The core verifies the payload, and has damaged data resent.
@@ -416,8 +420,8 @@ impl Network {
             (Event::Welcome(welcome), Side::PeerOut(osd)) => {
                 self.peer_opened(now, token, osd, welcome.incarnation, arrivals)
             }
-            (Event::Message(Message::Request(request)), Side::Client) => {
-                arrivals.push(Arrival::Request(ConnId(token as u64), request));
+            (Event::Message(Message::Request(request)), Side::Client { encrypts }) => {
+                arrivals.push(Arrival::Request(ConnId(token as u64), request, encrypts));
             }
             (Event::Message(Message::Peer(message)), Side::PeerIn(osd, incarnation)) => {
                 arrivals.push(Arrival::Peer(osd, incarnation, message));
@@ -425,7 +429,7 @@ impl Network {
             (event, side) => {
                 tracing::warn!(?side, ?event, "closing connection: unexpected message");
                 self.close(token);
-                if side == Side::Client {
+                if matches!(side, Side::Client { .. }) {
                     arrivals.push(Arrival::ClientGone(ConnId(token as u64)));
                 }
             }
@@ -477,7 +481,7 @@ impl Network {
                     arrivals.push(Arrival::PeerLost(osd));
                 }
             }
-            Side::Client => {
+            Side::Client { .. } => {
                 self.close(token);
                 arrivals.push(Arrival::ClientGone(ConnId(token as u64)));
             }

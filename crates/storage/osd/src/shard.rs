@@ -268,9 +268,9 @@ impl Shard {
 
     fn handle_arrival(&mut self, now: Time, arrival: Arrival) {
         match arrival {
-            Arrival::Request(conn, request) => {
+            Arrival::Request(conn, request, encrypts) => {
                 self.requests.begin(now, conn, &request);
-                self.core.handle_client(now, conn, request);
+                self.core.handle_request(now, conn, request, encrypts);
             }
             Arrival::ClientGone(conn) => self.requests.forget(conn),
             Arrival::Peer(osd, incarnation, message) => {

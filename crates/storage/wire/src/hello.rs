@@ -27,6 +27,9 @@ impl VersionRange {
     }
 }
 
+/// A bit of [`Hello::features`]: the client knows that its volume is encrypted, and will not take ciphertext for data.
+pub const FEATURE_ENCRYPTION: u64 = 1;
+
 /// The identity of the dialling side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Identity {

@@ -458,6 +458,7 @@ impl ClientHost {
             max_ops: 64,
             max_bytes: 16 << 20,
             max_requests: 64,
+            ciphers: cairn_client_core::Ciphers::default(),
             timing: Timing { resend: Duration::from_secs(2), ..Timing::default() },
         };
         bus.say(|| format!("client {} starts I/O under g{}", self.index, reply.generation));

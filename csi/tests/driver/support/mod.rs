@@ -39,6 +39,7 @@ impl Driver {
             health,
             mode,
             trim_interval: Duration::ZERO,
+            key_file: None,
         };
         let (stop, endpoint) = (CancellationToken::new(), config.endpoint.clone());
         let task = tokio::spawn(cairn_csi::run(config, stop.clone()));

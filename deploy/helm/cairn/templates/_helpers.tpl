@@ -123,7 +123,19 @@ livenessProbe:
   failureThreshold: 5
 {{- end }}
 
-{{/* The CSI controller, which the sidecars of its pod call. It is stateless, so any number may run. */}}
+{{/* The name of the Secret that is the CSI driver's key file, or nothing. --reuse-values may lack the block. */}}
+{{- define "cairn.keySecret" -}}
+{{- get (.Values.encryption | default dict) "secretName" }}
+{{- end }}
+
+{{/* Its volume. It is optional, so that volumes without encryption work while the Secret is missing. */}}
+{{- define "cairn.keyVolume" -}}
+- name: keys
+  secret: {secretName: {{ include "cairn.keySecret" . | quote }}, optional: true}
+{{- end }}
+
+{{/* The CSI controller, which the sidecars of its pod call. It is stateless, so any number may run.
+`hasKeys` in the context mounts the volume `keys`. */}}
 {{- define "cairn.controller" -}}
 - name: csi
   {{- include "cairn.image" . | nindent 2 }}
@@ -134,6 +146,11 @@ livenessProbe:
     - --meta=$(CAIRN_META)
     - --health=0.0.0.0:9808
     - --metrics=127.0.0.1:7490
+    {{- if .hasKeys }}
+    - --key-file=/etc/cairn/keys
+  volumeMounts:
+    - {name: keys, mountPath: /etc/cairn/keys, readOnly: true}
+    {{- end }}
   env:
     {{- include "cairn.env" . | nindent 4 }}
   {{- include "cairn.csiProbes" . | nindent 2 }}
@@ -188,6 +205,9 @@ volumeBindingMode: Immediate
 parameters:
   pool: {{ .Values.pool.name | quote }}
   csi.storage.k8s.io/fstype: {{ .Values.storageClass.fsType }}
+  {{- with .Values.storageClass.encryption }}
+  encryption: {{ . }}
+  {{- end }}
   {{- with .Values.storageClass.parameters }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

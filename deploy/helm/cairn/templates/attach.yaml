@@ -99,6 +99,10 @@ spec:
             # A network fence names the node's address; the pod's changes with each restart.
             - name: HOST_IPS
               valueFrom: {fieldRef: {fieldPath: status.hostIPs}}
+            {{- if include "cairn.keySecret" . }}
+            # For the commands that `kubectl cairn --node` runs here. The daemon does not read it.
+            - {name: CAIRN_KEY_FILE, value: /etc/cairn/keys}
+            {{- end }}
             {{- include "cairn.env" . | nindent 12 }}
           # Ready once it serves this node's volumes and can make block devices; the pod's events say why it is not. The
           # status socket is in the container's own filesystem, so the old pod cannot answer for the new one.
@@ -120,7 +124,13 @@ spec:
             - {name: attach, mountPath: {{ .Values.dataDir }}/attach}
             # Before Linux 6.4 the nbd driver answers only in the host's network namespace.
             - {name: proc, mountPath: /host/proc, readOnly: true}
+            {{- if include "cairn.keySecret" . }}
+            - {name: keys, mountPath: /etc/cairn/keys, readOnly: true}
+            {{- end }}
       volumes:
+        {{- if include "cairn.keySecret" . }}
+        {{- include "cairn.keyVolume" . | nindent 8 }}
+        {{- end }}
         - {name: place, emptyDir: {}}
         - name: dev
           hostPath: {path: /dev, type: Directory}

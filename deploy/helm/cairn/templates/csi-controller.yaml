@@ -18,8 +18,14 @@ spec:
         app.kubernetes.io/component: csi-controller
     spec:
       {{- include "cairn.controllerPod" (dict "root" $ "account" "cairn-csi-controller" "part" "csi-controller") | nindent 6 }}
+      {{- $context := . }}
+      {{- if include "cairn.keySecret" . }}
+      {{- $context = dict "Values" .Values "Release" .Release "Chart" .Chart "hasKeys" true }}
+      volumes:
+        {{- include "cairn.keyVolume" . | nindent 8 }}
+      {{- end }}
       containers:
-        {{- include "cairn.controller" . | nindent 8 }}
+        {{- include "cairn.controller" $context | nindent 8 }}
         - name: provisioner
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.provisioner }}
           args:

@@ -1,5 +1,6 @@
 {{- $registrar := include "cairn.sidecarEnabled" (dict "root" $ "name" "registrar") }}
 {{- $livenessProbe := include "cairn.sidecarEnabled" (dict "root" $ "name" "livenessProbe") }}
+{{- $keys := include "cairn.keySecret" . }}
 # The CSI node plugin formats and mounts volumes. It holds no devices, and can be restarted at any time.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -21,7 +22,12 @@ spec:
         app.kubernetes.io/component: csi-node
     spec:
       {{- include "cairn.pod" . | nindent 6 }}
+      {{- if $keys }}
+      # The account has no rights. Its token is for the login to Vault.
+      serviceAccountName: cairn-csi-node
+      {{- else }}
       automountServiceAccountToken: false
+      {{- end }}
       priorityClassName: {{ .Values.priorityClasses.node }}
       tolerations:
         - operator: Exists
@@ -41,6 +47,9 @@ spec:
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
             - --metrics=127.0.0.1:7490
+            {{- if $keys }}
+            - --key-file=/etc/cairn/keys
+            {{- end }}
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -56,6 +65,9 @@ spec:
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
+            {{- if $keys }}
+            - {name: keys, mountPath: /etc/cairn/keys, readOnly: true}
+            {{- end }}
         {{- if $registrar }}
         - name: registrar
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.registrar }}
@@ -81,6 +93,9 @@ spec:
             - {name: plugin, mountPath: /csi}
         {{- end }}
       volumes:
+        {{- if $keys }}
+        {{- include "cairn.keyVolume" . | nindent 8 }}
+        {{- end }}
         {{- if or $registrar $livenessProbe }}
         - name: plugin
           hostPath: {path: {{ .Values.kubeletDir }}/plugins/csi.cairn.dev, type: DirectoryOrCreate}
@@ -95,3 +110,13 @@ spec:
           hostPath: {path: /dev, type: Directory}
         - name: run
           hostPath: {path: /run/cairn, type: DirectoryOrCreate}
+{{- if $keys }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cairn-csi-node
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "cairn.labels" . | nindent 4 }}
+{{- end }}

@@ -1,4 +1,4 @@
-# The rights that each sidecar needs. None can read pods or Secrets; no call of the driver takes a Secret.
+# The rights that each sidecar needs. None can read pods, or Secrets without `encryption.classSecrets`.
 {{ include "cairn.account" (dict "root" $ "account" "cairn-csi-controller") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -19,6 +19,9 @@ rules:
   # For claims that are restored from a snapshot.
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list]}
+  {{- if get (.Values.encryption | default dict) "classSecrets" }}
+  - {apiGroups: [""], resources: [secrets], verbs: [get]}
+  {{- end }}
 ---
 {{ include "cairn.binding" (dict "root" $ "name" "cairn-csi-provisioner" "account" "cairn-csi-controller") }}
 ---

@@ -37,6 +37,7 @@ const STORAGE_CLASS: &[&str] = &[
     "sectorSize=4096",
     "freezeFilesystem=true",
     "freezeFilesystem=false",
+    "encryption=secret",
     "csi.storage.k8s.io/fstype=ext4",
     "csi.storage.k8s.io/pv/name=volume",
     "csi.storage.k8s.io/pvc/name=claim",
@@ -71,6 +72,7 @@ pub(super) fn observe(cluster: &Cluster) -> Result<Items> {
             name,
             parameters,
             mutable_parameters,
+            secrets: [("key-1".to_owned(), "A".repeat(43))].into(),
             capacity_range: Some(csi::CapacityRange { required_bytes: 4 << 20, limit_bytes: 0 }),
             volume_capabilities: vec![csi::VolumeCapability {
                 access_mode: Some(AccessMode { mode: Mode::SingleNodeWriter.into() }),

@@ -98,6 +98,12 @@ const VOLUMES: &str = "
     volume rm second
     trash purge second --dry-run
     trash purge second
+    key generate keys
+    volume create secret --size 4Mi --pool other --encryption secret --key-file keys
+    volume rotate-key secret --key-file keys
+    volume rekey secret --key-file keys
+    key rotate --key-file keys
+    key ls
     bench --runtime 1 --size 4Mi --iodepth 1 --pool other";
 
 const ADMINISTRATION: &str = "

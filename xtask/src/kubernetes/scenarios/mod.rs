@@ -1,6 +1,7 @@
 //! The scenarios. Each runs on a new cluster and need not clean up.
 
 mod chart;
+mod encryption;
 mod maintenance;
 mod platform;
 mod recovery;
@@ -33,4 +34,5 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "lost-quorum", nodes: 3, installed: true, run: recovery::lost_quorum },
     Scenario { name: "restarts", nodes: 1, installed: true, run: chart::restarts },
     Scenario { name: "chart-changes", nodes: 1, installed: false, run: chart::changes },
+    Scenario { name: "encryption", nodes: 1, installed: false, run: encryption::encryption },
 ];

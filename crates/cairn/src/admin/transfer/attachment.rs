@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use cairn_client::{AttachError, Claim, Holding, Options, Volume};
+use cairn_client::{AttachError, Claim, DataKey, Holding, Keyring, Keys, Options, Volume};
 use cairn_meta_client::{MapWatch, MetaClient};
 use cairn_proto::meta;
 use cairn_types::volume::AttachMode;
@@ -11,8 +11,8 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::snapshot_of;
-use crate::admin::snapshot;
 use crate::admin::volume::{by_id, to_json};
+use crate::admin::{KeyFile, snapshot};
 use crate::failure::{Code, Failure};
 use crate::output::{self, Format};
 
@@ -33,6 +33,7 @@ impl From<AttachError> for Failure {
 /// Clients for the metadata service and the data path.
 pub(super) struct Cluster {
     pub(super) client: MetaClient,
+    pub(super) keys: KeyFile,
     maps: MapWatch,
 }
 
@@ -41,19 +42,38 @@ pub(super) struct Attached {
     id: VolumeId,
     pub(super) volume: Volume,
     holding: Holding,
+    /// `None`: the volume is open only for copy-up, which copies ciphertext.
+    keyring: Option<Keyring>,
     client: MetaClient,
 }
 
 impl Cluster {
+    /// For a command that reads no data.
     pub(super) fn new(client: MetaClient) -> Self {
-        let maps = client.watch_map();
-        Self { client, maps }
+        Self::with_keys(client, &KeyFile::default())
     }
 
+    pub(super) fn with_keys(client: MetaClient, keys: &KeyFile) -> Self {
+        let maps = client.watch_map();
+        Self { client, keys: keys.clone(), maps }
+    }
+
+    /// Opens a volume or snapshot for its block status.
     pub(super) fn open(&self, holding: &Holding) -> Volume {
+        self.open_with_keys(holding, &Keys::default())
+    }
+
+    /// Opens a snapshot for its data.
+    pub(super) async fn read_snapshot(&self, reply: &meta::GetSnapshotReply) -> Result<Volume, Failure> {
+        let keyring = self.keys.of_snapshot(&self.client, &reply.snapshot.clone().unwrap_or_default()).await?;
+        let keys = Keys::of_snapshot(reply, &keyring).map_err(Failure::while_("cannot read the snapshot"))?;
+        Ok(self.open_with_keys(&Holding::of_snapshot(reply)?, &keys))
+    }
+
+    fn open_with_keys(&self, holding: &Holding, keys: &Keys) -> Volume {
         // An attached client takes part in the volume's snapshots.
         let meta = (holding.generation != Generation(0)).then(|| self.client.clone());
-        Volume::open(holding, self.maps.clone(), meta, Options::default())
+        Volume::open_with_keys(holding, keys, self.maps.clone(), meta, Options::default())
     }
 
     /// Opens a volume only to list its allocated ranges. `None` if no OSD knows it yet.
@@ -110,11 +130,45 @@ impl Cluster {
         volume: &meta::Volume,
         restores: Option<SnapId>,
     ) -> Result<Attached, Failure> {
+        self.attach(volume, restores, Some(self.keys.of_volume(&self.client, volume).await?)).await
+    }
+
+    /// The same for a flatten or a move, which needs keys only if the volume's layers have different ones.
+    pub(super) async fn attach_for_copy_up(&self, volume: &meta::Volume) -> Result<Attached, Failure> {
+        match Keys::for_copy_up(volume) {
+            Some(_) => self.attach(volume, None, None).await,
+            None => self.attach_exclusive(volume, None).await,
+        }
+    }
+
+    async fn attach(
+        &self,
+        volume: &meta::Volume,
+        restores: Option<SnapId>,
+        keyring: Option<Keyring>,
+    ) -> Result<Attached, Failure> {
         let node = format!("{COMMAND_NODE}{}", rustix::system::uname().nodename().to_string_lossy());
         let (id, mode) = (VolumeId(volume.id), AttachMode::Exclusive);
         let claim = Claim { volume: id, node, mode, steal: false, replaces: None, restores };
-        let holding = Holding::attach(&self.client, &claim).await?;
-        Ok(Attached { id, volume: self.open(&holding), holding, client: self.client.clone() })
+        self.open_attached(Holding::attach_volume(&self.client, &claim).await?, keyring).await
+    }
+
+    async fn open_attached(
+        &self,
+        (holding, volume): (Holding, meta::Volume),
+        keyring: Option<Keyring>,
+    ) -> Result<Attached, Failure> {
+        let keys = match &keyring {
+            Some(keyring) => Keys::of_volume(&volume, keyring).ok(),
+            None => Keys::for_copy_up(&volume),
+        };
+        let id = VolumeId(volume.id);
+        let Some(keys) = keys else {
+            self.client.end_session(id, holding.generation).await?;
+            let message = format!("the key of volume {} changed meanwhile; run this command again", volume.name);
+            return Err(Failure::new(Code::Failed, message));
+        };
+        Ok(Attached { id, volume: self.open_with_keys(&holding, &keys), holding, keyring, client: self.client.clone() })
     }
 }
 
@@ -122,8 +176,30 @@ impl Attached {
     /// Continues in the pool that the volume is moving to.
     pub(super) async fn enter_pool(self, cluster: &Cluster) -> Result<Self, Failure> {
         self.volume.close().await;
-        match self.holding.enter_pool(&self.client, self.id).await {
-            Ok(holding) => Ok(Self { volume: cluster.open(&holding), holding, ..self }),
+        let entered = self.holding.enter_pool_volume(&self.client, self.id).await;
+        self.reopen(cluster, entered).await
+    }
+
+    /// Continues with a new data key, whose envelope this is.
+    pub(super) async fn rekey(
+        mut self,
+        cluster: &Cluster,
+        key: DataKey,
+        envelope: meta::KeyEnvelope,
+    ) -> Result<Self, Failure> {
+        self.volume.close().await;
+        self.keyring.get_or_insert_default().insert(key);
+        let entered = self.holding.rekey(&self.client, self.id, envelope).await;
+        self.reopen(cluster, entered).await
+    }
+
+    async fn reopen(
+        self,
+        cluster: &Cluster,
+        entered: Result<(Holding, meta::Volume), AttachError>,
+    ) -> Result<Self, Failure> {
+        match entered {
+            Ok(entered) => cluster.open_attached(entered, self.keyring).await,
             Err(error) => {
                 self.end(meta::Completed::Nothing).await?;
                 Err(error.into())

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use cairn_bench::{Job, Measurements};
 use cairn_client::MAX_DATA;
+use cairn_keys::Provider;
 use cairn_proto::meta;
 use clap::{Args, ValueEnum, value_parser};
 
 use super::attachment::{Cluster, unless_interrupted};
-use crate::admin::{Target, find_volume};
+use crate::admin::{KeyFile, Target, find_volume};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
@@ -41,14 +42,19 @@ pub(crate) struct Bench {
     /// Pool of the temporary volume.
     #[arg(long)]
     pool: Option<String>,
+    /// Encrypt the temporary volume.
+    #[arg(long, value_name = "secret|vault")]
+    encryption: Option<Provider>,
     /// Use this existing volume instead of a temporary one.
-    #[arg(long, conflicts_with_all = ["size", "pool"])]
+    #[arg(long, conflicts_with_all = ["size", "pool", "encryption"])]
     volume: Option<String>,
     /// Allow writes to --volume. This destroys its data.
     #[arg(long, requires = "volume")]
     overwrite: bool,
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    keys: KeyFile,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -63,7 +69,7 @@ enum Pattern {
 
 /// Runs the job and prints the results.
 pub(crate) async fn run(options: Bench) -> Outcome {
-    let cluster = Cluster::new(options.target.connect()?.0);
+    let cluster = Cluster::with_keys(options.target.connect()?.0, &options.keys);
     let results = match &options.volume {
         Some(name) => {
             let volume = find_volume(&cluster.client, name).await?;
@@ -115,8 +121,9 @@ async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Measureme
     let size = options.size.div_ceil(FILL.block).saturating_mul(FILL.block);
     let (job, pool) = (options.job(size)?, options.pool.clone().unwrap_or_default());
     let name = format!("bench-{}", uuid::Uuid::new_v4().simple());
-    let made =
-        cluster.client.create_volume(meta::CreateVolumeRequest { name, pool, size, ..Default::default() }).await?;
+    let request = meta::CreateVolumeRequest { name, pool, size, ..Default::default() };
+    let request = cluster.keys.create_request(&cluster.client, request, options.encryption).await?;
+    let made = cluster.client.create_volume_v2(request).await?;
     let volume = made.volume.unwrap_or_default();
     eprintln!("filling volume {} with {}, then measuring for {} s", volume.name, size::show(size), options.runtime);
     let results = measure(cluster, &volume, Some(FILL), job).await;

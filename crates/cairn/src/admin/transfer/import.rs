@@ -6,6 +6,7 @@ mod staging;
 mod unpack;
 
 use bytes::Bytes;
+use cairn_keys::Provider;
 use cairn_proto::meta;
 use cairn_transfer::{Content, DiffReader, Header, ImageReader, Rest, Start, Trailer, TransferError};
 use cairn_types::{BLOCK_SIZE, Feature};
@@ -15,8 +16,8 @@ use self::staging::Staging;
 use super::attachment::{Attached, Cluster, bar, done, unless_interrupted};
 use super::failed;
 use super::files::{self, Input, Source};
-use crate::admin::Target;
 use crate::admin::volume::{by_id, find, sector_size};
+use crate::admin::{KeyFile, Target};
 use crate::failure::{Code, Failure, Outcome};
 use crate::size;
 
@@ -52,6 +53,9 @@ pub(crate) struct Import {
     /// Logical sector size in bytes. By default what the imported partition table or filesystem needs, or else 4096.
     #[arg(long, value_name = "512|4096", value_parser = sector_size)]
     sector_size: Option<u32>,
+    /// Encrypt the new volume, and wrap its data key with the key file's key or with Vault.
+    #[arg(long, value_name = "secret|vault")]
+    encryption: Option<Provider>,
     /// Receive the input from `kubectl cairn`, which reads the file.
     #[arg(long, hide = true)]
     framed: bool,
@@ -65,8 +69,8 @@ struct Job<'a> {
     is_file: bool,
 }
 
-pub(crate) async fn import(options: &Import, target: &Target) -> Outcome {
-    let cluster = Cluster::new(target.connect()?.0);
+pub(crate) async fn import(options: &Import, target: &Target, keys: &KeyFile) -> Outcome {
+    let cluster = Cluster::with_keys(target.connect()?.0, keys);
     let source = if options.framed { files::open_framed().await? } else { files::open(&options.file)? };
     let (trailer, Source { mut input, len, .. }) = (source.trailer(), source);
     let job = Job { cluster, options, is_file: len.is_some() && !options.framed };

@@ -10,7 +10,7 @@ use clap::Args;
 use super::attachment::{self, Cluster, unless_interrupted};
 use super::{bytes_of, collect, copy_up};
 use crate::admin::volume::{reference, to_json};
-use crate::admin::{Target, report};
+use crate::admin::{KeyFile, Target, report};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::Format;
 use crate::size;
@@ -42,8 +42,8 @@ fn attached_node(volume: &meta::Volume) -> Option<&str> {
 }
 
 /// Waits by repeating the request, whose reply has the progress or the reason why the move is blocked.
-pub(crate) async fn relocate(options: &Move, target: &Target) -> Outcome {
-    let cluster = Cluster::new(target.connect()?.0);
+pub(crate) async fn relocate(options: &Move, target: &Target, keys: &KeyFile) -> Outcome {
+    let cluster = Cluster::with_keys(target.connect()?.0, keys);
     let (volume, pool, dry_run) = (Some(reference(&options.volume)?), options.pool.clone(), options.dry_run);
     let request = meta::MoveVolumeRequest { mutation: None, volume, pool, dry_run };
     loop {
@@ -84,7 +84,7 @@ async fn show_plan(cluster: &Cluster, volume: &meta::Volume, pool: &str, format:
 }
 
 async fn copy_to_pool(cluster: &Cluster, volume: &meta::Volume) -> Outcome {
-    let held = cluster.attach_exclusive(volume, None).await?.enter_pool(cluster).await?;
+    let held = cluster.attach_for_copy_up(volume).await?.enter_pool(cluster).await?;
     copy_up(held, volume, "moved").await.map_err(|failure| {
         let (name, pool) = (&volume.name, &volume.moves_to);
         let message = format!(

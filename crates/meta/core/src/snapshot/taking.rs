@@ -168,6 +168,7 @@ impl Machine {
             created_at_s: ctx.now_s,
             phase: mark.phase,
             sector_size: of.sector_size,
+            key_id: of.key_id,
             skip_freeze: options.skip_freeze,
             ..snapshot
         };

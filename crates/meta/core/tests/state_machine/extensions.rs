@@ -19,28 +19,40 @@ pub(crate) fn volume(name: &str) -> Option<VolumeRef> {
     Some(VolumeRef { by: Some(volume_ref::By::Name(name.into())) })
 }
 
-fn named(name: &str) -> SnapshotRef {
+pub(crate) fn named(name: &str) -> SnapshotRef {
     SnapshotRef { by: Some(snapshot_ref::By::Name(name.into())) }
 }
 
-fn finalized() -> Cluster {
+pub(crate) fn finalized() -> Cluster {
     let mut cluster = populated();
     finalize(&mut cluster);
     cluster
 }
 
-fn create(cluster: &mut Cluster, name: &str, source: Option<&str>, sector_size: u32) -> Result<Volume, CommandError> {
+pub(crate) fn create(
+    cluster: &mut Cluster,
+    name: &str,
+    source: Option<&str>,
+    sector_size: u32,
+) -> Result<Volume, CommandError> {
     let request =
         CreateVolumeRequest { name: name.into(), size: 4096, source: source.map(named), ..Default::default() };
     let payload = match sector_size {
         0 => Payload::CreateVolume(request),
-        _ => Payload::CreateVolumeV2(CreateVolumeV2Request { mutation: None, volume: Some(request), sector_size }),
+        _ => {
+            Payload::CreateVolumeV2(CreateVolumeV2Request { volume: Some(request), sector_size, ..Default::default() })
+        }
     };
     let Answer::CreateVolume(reply) = cluster.run(payload)? else { panic!("another answer") };
     Ok(reply.volume.unwrap())
 }
 
-fn snapshot(cluster: &mut Cluster, of: &str, name: &str, name_per_volume: bool) -> Result<Snapshot, CommandError> {
+pub(crate) fn snapshot(
+    cluster: &mut Cluster,
+    of: &str,
+    name: &str,
+    name_per_volume: bool,
+) -> Result<Snapshot, CommandError> {
     let request = CreateSnapshotRequest { name: name.into(), volume: volume(of), ..Default::default() };
     let payload = match name_per_volume {
         false => Payload::CreateSnapshot(request),
@@ -62,11 +74,11 @@ fn id_of(cluster: &Cluster, reference: &str) -> Option<u64> {
     get(cluster, reference).unwrap().map(|snapshot| snapshot.id)
 }
 
-fn remove(cluster: &mut Cluster, reference: &str) -> Result<Answer, CommandError> {
+pub(crate) fn remove(cluster: &mut Cluster, reference: &str) -> Result<Answer, CommandError> {
     cluster.run(Payload::DeleteSnapshot(DeleteSnapshotRequest { mutation: None, snapshot: Some(named(reference)) }))
 }
 
-fn attach(cluster: &mut Cluster, name: &str, mode: AttachMode) -> Result<u64, CommandError> {
+pub(crate) fn attach(cluster: &mut Cluster, name: &str, mode: AttachMode) -> Result<u64, CommandError> {
     let data_session = u128::from(cluster.index).to_be_bytes().to_vec().into();
     let node = "idle".into();
     let request = AttachRequest { volume: volume(name), node, mode: mode.into(), data_session, ..Default::default() };

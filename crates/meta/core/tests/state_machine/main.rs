@@ -2,6 +2,7 @@
 
 mod cluster;
 mod domains;
+mod encryption;
 mod extensions;
 mod members;
 mod models;

@@ -1,15 +1,18 @@
 //! The `Extensions` gRPC service: the calls that came after release 0.1.0.
 
+use cairn_meta_core::encryption;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
 use cairn_proto::meta::extensions_server::Extensions;
 use cairn_proto::meta::{
     ChangeVolumeReply, CreateSnapshotGroupReply, CreateSnapshotGroupV2Request, CreateSnapshotReply,
-    CreateSnapshotV2Request, CreateVolumeReply, CreateVolumeV2Request, GrowOsdReply, GrowOsdRequest, ReportFreezeReply,
-    ReportFreezeRequest, SetSectorSizeRequest,
+    CreateSnapshotV2Request, CreateVolumeReply, CreateVolumeV2Request, EnterPoolReply, GetVolumeKeysRequest,
+    GrowOsdReply, GrowOsdRequest, ListVolumeKeysReply, ListVolumeKeysRequest, RekeyVolumeRequest, ReportFreezeReply,
+    ReportFreezeRequest, RewrapVolumeKeysReply, RewrapVolumeKeysRequest, SetSectorSizeRequest, VolumeKeys,
 };
 use tonic::{Request, Response, Status};
 
+use super::errors::status;
 use super::kv::unexpected_reply;
 use super::meta::MetaService;
 use super::request_id;
@@ -61,5 +64,25 @@ impl Extensions for MetaService {
 
     async fn grow_osd(&self, request: Request<GrowOsdRequest>) -> Reply<GrowOsdReply> {
         Ok(Response::new(mutate!(self, request, GrowOsd, GrowOsd)))
+    }
+
+    async fn get_volume_keys(&self, request: Request<GetVolumeKeysRequest>) -> Reply<VolumeKeys> {
+        let data = request.into_inner().data;
+        let found = self.gateway.query(move |_, state| encryption::volume_keys(state, data));
+        found.await.map(Response::new).map_err(status)
+    }
+
+    async fn list_volume_keys(&self, request: Request<ListVolumeKeysRequest>) -> Reply<ListVolumeKeysReply> {
+        let request = request.into_inner();
+        let page = self.gateway.query(move |_, state| encryption::list_volume_keys(state, &request));
+        page.await.map(Response::new).map_err(status)
+    }
+
+    async fn rewrap_volume_keys(&self, request: Request<RewrapVolumeKeysRequest>) -> Reply<RewrapVolumeKeysReply> {
+        Ok(Response::new(mutate!(self, request, RewrapVolumeKeys, RewrapVolumeKeys)))
+    }
+
+    async fn rekey_volume(&self, request: Request<RekeyVolumeRequest>) -> Reply<EnterPoolReply> {
+        Ok(Response::new(mutate!(self, request, RekeyVolume, EnterPool)))
     }
 }

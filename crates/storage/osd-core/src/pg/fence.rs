@@ -62,6 +62,12 @@ pub(super) fn admit(map: &ClusterMap, request: &ClientRequest) -> Result<(), Ref
     Ok(())
 }
 
+/// Whether the request reads or changes the data of an encrypted volume. Block status needs no key.
+pub(crate) fn needs_key(map: &ClusterMap, request: &ClientRequest) -> bool {
+    !matches!(request.op, ClientOp::Status { .. })
+        && map.volumes.get(&request.volume).is_some_and(|fence| fence.encrypted)
+}
+
 /// Whether an entry's generation is no longer valid in this map. The primary's internal entries have no generation.
 pub(super) fn is_fenced(map: &ClusterMap, entry: &LogEntry) -> bool {
     entry.generation.0 != 0

@@ -42,6 +42,7 @@ use crate::output::{Config, ConnId, ReadFailure};
 use crate::peers::Peers;
 use crate::planted::{Bug, planted};
 
+pub(crate) use self::fence::needs_key;
 pub(crate) use inspect::InspectFor;
 pub use load::{LoadError, Remembered, remembered};
 pub use log::BrokenLog;

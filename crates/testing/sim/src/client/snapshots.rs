@@ -92,6 +92,7 @@ impl ClientHost {
             max_ops: 64,
             max_bytes: 16 << 20,
             max_requests: 64,
+            ciphers: cairn_client_core::Ciphers::default(),
             timing: Timing { resend: Duration::from_secs(2), ..Timing::default() },
         };
         let mut core = Box::new(Core::new(config, bus.rng.next()));

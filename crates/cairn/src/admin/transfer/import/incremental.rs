@@ -1,7 +1,6 @@
 //! Applies a diff to a volume that has the diff's start snapshot. This is a rollback to that snapshot followed by writes,
 //! so the volume stays closed to other clients until the whole diff is in it.
 
-use cairn_client::Holding;
 use cairn_proto::meta::{self, Completed};
 use cairn_transfer::{DiffReader, Header};
 use cairn_types::SnapId;
@@ -24,8 +23,7 @@ pub(super) async fn apply(
     let volume = find(&cluster.client, &options.volume).await?;
     let name = &volume.name;
     let base = check_target(job, &volume, header, from).await?;
-    let view =
-        cluster.open(&Holding::of_snapshot(&snapshot_of(&cluster.client, &volume, &format!("id:{}", base.0)).await?)?);
+    let view = cluster.read_snapshot(&snapshot_of(&cluster.client, &volume, &format!("id:{}", base.0)).await?).await?;
 
     let was_closed = volume.restoring != 0;
     let held = cluster.attach_exclusive(&volume, Some(base)).await?;
@@ -95,6 +93,10 @@ async fn check_target(job: &Job<'_>, volume: &meta::Volume, header: &Header, fro
         );
         return Err(Failure::new(Code::Failed, message));
     }
+    if job.options.encryption.is_some() && volume.key_id == 0 {
+        let message = format!("the diff continues volume {name}, which is not encrypted; leave out --encryption");
+        return Err(Failure::new(Code::Failed, message));
+    }
     let snapshots = snapshot::usable(&job.cluster.client, volume).await?;
     let imported_as = |taken: &meta::Snapshot, name: &str| taken.labels.get(IMPORTED_AS).is_some_and(|as_| as_ == name);
     // A source may reuse a name, so the newest match is the one that the diff means.
@@ -122,7 +124,7 @@ async fn check_target(job: &Job<'_>, volume: &meta::Volume, header: &Header, fro
 pub(super) async fn check_equal(job: &Job<'_>, volume: &meta::Volume, existing: &meta::Snapshot) -> Outcome {
     let cluster = &job.cluster;
     let reply = snapshot_of(&cluster.client, volume, &format!("id:{}", existing.id)).await?;
-    let (view, held) = (cluster.open(&Holding::of_snapshot(&reply)?), cluster.attach_exclusive(volume, None).await?);
+    let (view, held) = (cluster.read_snapshot(&reply).await?, cluster.attach_exclusive(volume, None).await?);
     let equal = unless_interrupted(cairn_transfer::matches_snapshot(&held.volume, &view, SnapId(existing.id))).await;
     held.release(Completed::Nothing).await?;
     match equal?.map_err(failed)? {

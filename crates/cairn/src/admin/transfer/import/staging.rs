@@ -40,16 +40,16 @@ impl Staging {
             Some(leftover) if options.force => delete(client, leftover.id).await?,
             Some(_) => return Err(in_progress()),
         }
-        let volume = Some(meta::CreateVolumeRequest {
+        let volume = meta::CreateVolumeRequest {
             name: staged.clone(),
             pool: options.pool.clone(),
             size: whole_blocks(size),
             labels: [(TEMPORARY.to_owned(), "import".to_owned())].into(),
             ..Default::default()
-        });
+        };
+        let request = job.cluster.keys.create_request(client, volume, options.encryption).await?;
         let sector_size = options.sector_size.unwrap_or(0);
-        let reply =
-            client.create_volume_v2(meta::CreateVolumeV2Request { volume, sector_size, mutation: None }).await?;
+        let reply = client.create_volume_v2(meta::CreateVolumeV2Request { sector_size, ..request }).await?;
         if reply.existed {
             return Err(in_progress());
         }

@@ -1,0 +1,125 @@
+//! Prints volumes, as text and as JSON.
+
+use cairn_csi::handle_scope;
+use cairn_keys::KeyId;
+use cairn_meta_client::MetaClient;
+use cairn_proto::meta;
+use cairn_types::handle::Handle;
+use serde_json::{Value, json};
+
+use super::{key, labels, limits, moving};
+use crate::failure::{Code, Failure, Outcome};
+use crate::output::{self, Format};
+use crate::size;
+
+/// A clone's parent. A volume that is moving between pools also has a parent, which is internal and not shown.
+fn parent(volume: &meta::Volume) -> Option<&meta::Parent> {
+    volume.parents.first().filter(|_| volume.moves_to != volume.pool_name)
+}
+
+pub(super) fn to_json(volume: &meta::Volume) -> Value {
+    let attachments: Vec<Value> = volume
+        .attachments
+        .iter()
+        .map(|a| json!({"generation": a.generation, "node": a.node, "mode": a.mode().as_str_name()}))
+        .collect();
+    json!({
+        "id": volume.id, "name": volume.name, "pool": volume.pool_name, "size": volume.size,
+        "labels": volume.labels, "attachments": attachments, "published_nodes": volume.published_nodes,
+        "created_at_s": volume.created_at_s, "snapshots": volume.snapshots,
+        "parent_snapshot": parent(volume).map(|parent| parent.snapshot),
+        "moves_to": (!volume.moves_to.is_empty()).then_some(&volume.moves_to),
+        "encrypted": volume.key_id != 0, "key_id": key::id_to_json(volume.key_id),
+        "sector_size": volume.sector_bytes(), "limits": limits::to_json(volume.limits.as_ref()),
+        "volume_group": (volume.volume_group != 0).then_some(volume.volume_group),
+        "retention_s": volume.retention_s, "restoring": (volume.restoring != 0).then_some(volume.restoring),
+        "deleted_at_s": volume.trashed.map(|trashed| trashed.deleted_at_s),
+        "expires_at_s": volume.trashed.map(|trashed| trashed.expires_at_s),
+    })
+}
+
+/// Adds the CSI handle to the JSON of a volume or a snapshot.
+pub(super) fn with_handle(mut object: Value, handle: Handle) -> Value {
+    object["handle"] = handle.to_string().into();
+    object
+}
+
+pub(super) fn one(volume: Option<meta::Volume>, verb: &str, format: Format) -> Outcome {
+    let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
+    if format == Format::Json {
+        output::json(&to_json(&volume));
+    } else {
+        println!("volume {} {verb}: {} in pool {}", volume.name, size::show(volume.size), volume.pool_name);
+    }
+    Ok(())
+}
+
+pub(super) async fn list(client: &MetaClient, volumes: &[meta::Volume], format: Format) -> Outcome {
+    if format == Format::Json {
+        let scope = handle_scope(client).await?;
+        let entry = |volume| with_handle(to_json(volume), scope.volume(volume.id));
+        output::json(&volumes.iter().map(entry).collect::<Vec<_>>());
+        return Ok(());
+    }
+    let rows = volumes.iter().map(|volume| {
+        let nodes: Vec<&str> = volume.attachments.iter().map(|attachment| attachment.node.as_str()).collect();
+        vec![
+            volume.name.clone(),
+            volume.id.to_string(),
+            size::show(volume.size),
+            volume.pool_name.clone(),
+            nodes.join(" "),
+            labels::shown(&volume.labels),
+        ]
+    });
+    output::table(&["VOLUME", "ID", "SIZE", "POOL", "ATTACHED TO", "LABELS"], rows);
+    Ok(())
+}
+
+pub(super) fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Outcome {
+    if format == Format::Json {
+        output::json(&with_handle(to_json(volume), handle));
+        return Ok(());
+    }
+    println!("name        {}", volume.name);
+    println!("id          {}", volume.id);
+    println!("handle      {handle}");
+    println!("size        {} ({} bytes)", size::show(volume.size), volume.size);
+    println!("sector size {}", volume.sector_bytes());
+    println!("pool        {}", volume.pool_name);
+    if volume.key_id != 0 {
+        println!("encryption  AES-256-XTS, data key {}", KeyId(volume.key_id));
+    }
+    if volume.moves_to == volume.pool_name && volume.parents.first().is_some_and(|old| old.key_id != volume.key_id) {
+        println!("rekey       in progress: some data is not encrypted with this key yet");
+    } else if !volume.moves_to.is_empty() {
+        let left =
+            if volume.moves_to == volume.pool_name { ", and is still copying from its previous pool" } else { "" };
+        println!("moves to    {}{left}", volume.moves_to);
+    }
+    println!(
+        "published   {}",
+        if volume.published_nodes.is_empty() { "-".into() } else { volume.published_nodes.join(" ") }
+    );
+    println!("snapshots   {}", volume.snapshots);
+    if let Some(parent) = parent(volume) {
+        println!("clone of    snapshot id:{} of volume id:{}", parent.snapshot, parent.volume);
+    }
+    if volume.restoring != 0 {
+        println!("closed      while it is rolled back to snapshot id:{}", volume.restoring);
+    }
+    for a in &volume.attachments {
+        println!("attached    {} under generation {} ({})", a.node, a.generation, a.mode().as_str_name());
+    }
+    let limits = limits::shown(volume.limits.as_ref());
+    if !limits.is_empty() {
+        println!("limits      {limits}");
+    }
+    if let Some(seconds) = volume.retention_s {
+        println!("retention   {} in the trash after deletion", moving::format_duration(seconds));
+    }
+    for (key, value) in &volume.labels {
+        println!("label       {key}={value}");
+    }
+    Ok(())
+}
