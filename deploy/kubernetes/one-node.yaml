@@ -119,7 +119,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
 ---
-# The rights that each sidecar needs. None can read pods or Secrets; no call of the driver takes a Secret.
+# The rights that each sidecar needs. None can read pods, or Secrets without `encryption.classSecrets`.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
