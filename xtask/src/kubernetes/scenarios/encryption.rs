@@ -25,9 +25,10 @@ pub(super) fn encryption(k: &Kube) -> Result<()> {
     let volume = claim["spec"]["volumeName"].as_str().context("the claim is not bound")?;
     let key_id = || anyhow::Ok(k.cairn_json(&format!("volume info {volume}"))?["key_id"].take());
     let first_key = key_id()?;
-    k.kubectl(&format!(
-        "--namespace=cairn exec daemonset/cairn-attach -c attach -- cairn volume rekey {volume} --wait"
-    ))?;
+    // As `kubectl cairn --node` runs it.
+    let exec =
+        "--namespace=cairn exec daemonset/cairn-attach -c attach -- env CAIRN_ATTACH_SOCKET=/run/cairn/attach.sock";
+    k.kubectl(&format!("{exec} cairn volume rekey {volume} --wait"))?;
     ensure!(first_key.is_string() && key_id()? != first_key, "the volume had no key, or has kept {first_key}");
     writer.wait_progress(TIMEOUT_SECONDS)?;
     let deleted = Instant::now();
