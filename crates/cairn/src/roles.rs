@@ -350,7 +350,7 @@ fn serve<F: Future<Output = Result<(), E>>, E: std::fmt::Display>(
             // The daemon keeps running if its metrics endpoint fails.
             tokio::spawn(async move {
                 if let Err(error) = served.await {
-                    tracing::error!("{error}");
+                    tracing::error!("the metrics endpoint failed; the daemon keeps running: {error}");
                 }
             });
         }
@@ -446,7 +446,7 @@ fn keeper(flags: Keeper) -> Outcome {
                 page.block_on(metrics.serve(listen, CancellationToken::new())).map_err(|error| error.to_string())
             });
             if let Err(error) = served {
-                tracing::error!("{error}");
+                tracing::error!("the metrics endpoint failed; the daemon keeps running: {error}");
             }
         });
     }

@@ -541,7 +541,7 @@ pub(crate) async fn remove_unrecorded(volume: VolumeId, export: &dyn Export) {
     if let Err(error) = export.remove(Removal::Force).await {
         tracing::warn!(
             %volume, %error,
-            "could not remove a device whose export was not saved; the attach daemon's next start removes it"
+            "an attach failed, and its unused device could not be removed; the next start of this daemon removes it"
         );
     }
 }

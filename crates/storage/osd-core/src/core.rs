@@ -1,7 +1,7 @@
 //! [`OsdCore`] owns one OSD's placement groups. It routes events to them and holds their shared state and timers.
 //!
-//! Each event marks the PGs it affects. `poll_output` advances them after all events of the driver's iteration are in, so
-//! that requests that arrived together are batched together.
+//! Each event marks the PGs it affects. `poll_output` advances them once all events of an iteration are in, which batches
+//! requests. `docs/design/replication.md` defines the invariants I1 to I16, the in-sync set (`isr`) and the acting set.
 
 mod tick;
 
@@ -188,7 +188,7 @@ impl OsdCore {
                 self.waiting.push_back((conn, request, encrypts));
             }
         } else if !encrypts && needs_key(&self.map, &request) {
-            // The only permanent refusal that ends the session of a client of any release.
+            // Older clients know no refusal for a missing key. `Fenced` makes them stop instead of retrying.
             self.refuse(conn, &request, Refusal::Fenced);
         } else if self.pgs.contains_key(&request.pg) {
             self.out.client_at = self.now;

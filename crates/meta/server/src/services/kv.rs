@@ -1,5 +1,5 @@
 //! etcd's KV service. Ranges are linearizable reads, or local reads if the client allows that. Every other call is a command
-//! under the member's own session.
+//! in the Raft log. It carries this member's session id and a sequence number, so that a retry is applied only once.
 
 use cairn_meta_core::kv;
 use cairn_proto::etcdserverpb::kv_server::Kv;
@@ -49,7 +49,7 @@ impl Kv for KvService {
         let answer = match (request.range_end.is_empty(), linearizable) {
             (true, true) => self.gateway.query(move |machine, state| kv::range(machine, state, &request)).await,
             (true, false) => self.gateway.query_here(move |machine, state| kv::range(machine, state, &request)).await,
-            // Read many keys on another thread, so that the driver is not blocked.
+            // Read many keys on another thread, so that the Raft loop is not blocked.
             (false, _) => self.gateway.query_on_thread(linearizable, move |state| kv::range_of(state, &request)).await,
         };
         let mut response = answer.map_err(etcd_status)?;

@@ -461,7 +461,7 @@ impl Export for FuseLoopExport {
             if keeper.fetch(&kept.name)?.is_none_or(|(held, _)| held != kept) {
                 tracing::warn!(
                     name = kept.name,
-                    "the keeper had lost a descriptor; it holds it again, so the device \
+                    "the keeper process had lost this device's file descriptor; it holds it again, so the device \
                      survives a restart of the attach daemon"
                 );
                 keeper.put(kept, descriptor)?;

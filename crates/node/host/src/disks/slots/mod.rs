@@ -94,7 +94,7 @@ impl Set {
                 Choice::Osd(uuid) => Some(uuid),
                 // One bad disk does not keep the node's other OSDs from starting.
                 Choice::Format(at) => format(&devices[at])
-                    .inspect_err(|error| tracing::error!("an OSD is left without a disk: {error}"))
+                    .inspect_err(|error| tracing::error!("cannot format a disk, so its OSD does not start: {error}"))
                     .ok(),
                 Choice::Empty => None,
             };
