@@ -95,7 +95,7 @@ fn read_without_keys(site: &Site, snapshot: &str) -> Result<String> {
 
 #[test]
 fn an_encrypted_volume_works_like_any_other_and_is_stored_as_ciphertext() -> Result<()> {
-    let site = Site::new()?;
+    let mut site = Site::new()?;
     site.refuses("volume create e --size 8Mi --encryption secret", "--key-file")?;
     site.run("volume create e --size 8Mi --encryption secret --sector-size 512")?;
     site.run("key generate other")?;
@@ -143,12 +143,12 @@ fn an_encrypted_volume_works_like_any_other_and_is_stored_as_ciphertext() -> Res
     std::fs::write(site.files.path().join("plain.raw"), MARKER.repeat(1000))?;
     site.run("volume import plain.raw plain")?;
     ensure!(site.stores(MARKER)?, "the search does not find the data of a volume that is not encrypted");
-    Ok(())
+    site.cluster.reset()
 }
 
 #[test]
 fn a_volume_is_encrypted_and_re_encrypted_while_it_is_written() -> Result<()> {
-    let site = Site::new()?;
+    let mut site = Site::new()?;
     let mut model: Vec<u8> = (0..16_usize << 20).map(|at| (at / 509) as u8).collect();
     std::fs::write(site.files.path().join("disk.raw"), &model)?;
     site.run("volume import disk.raw v")?;
@@ -205,5 +205,5 @@ fn a_volume_is_encrypted_and_re_encrypted_while_it_is_written() -> Result<()> {
     site.run("snapshot create s --volume v")?;
     site.refuses("volume rekey v --key-file keys", "has 1 snapshot")?;
     ensure!(content(&site.run("volume attach v")?)? == model, "a refused rekey changed the volume");
-    Ok(())
+    site.cluster.reset()
 }
