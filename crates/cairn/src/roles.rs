@@ -362,7 +362,7 @@ fn serve<F: Future<Output = Result<(), E>>, E: std::fmt::Display>(
     });
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     outcome.map_err(|error| {
-        tracing::error!("{error}");
+        tracing::error!(daemon = name, "daemon is exiting after a fatal error: {error}");
         Failure::new(Code::Failed, error)
     })
 }
