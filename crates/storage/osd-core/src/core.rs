@@ -40,7 +40,7 @@ pub struct OsdCore {
     backfills: BackfillSlots,
     cleanup: Cleanup,
     out: Outbox,
-    attempts: u64,
+    attempt_counter: u64,
     now: Time,
     /// PGs to advance. Unordered, and may contain duplicates.
     touched: Vec<PgId>,
@@ -54,7 +54,7 @@ pub struct OsdCore {
     phase_ms: u64,
     waiting: VecDeque<(ConnId, ClientRequest, bool)>,
     early: VecDeque<(OsdId, Incarnation, PeerMessage)>,
-    needed: Epoch,
+    requested_epoch: Epoch,
     room: Room,
     stopped: bool,
     /// Some PGs are in the middle of a split.
@@ -74,7 +74,7 @@ impl OsdCore {
             backfills: BackfillSlots::default(),
             cleanup: Cleanup::default(),
             out: Outbox::default(),
-            attempts: 0,
+            attempt_counter: 0,
             now,
             touched: Vec::new(),
             timed: BTreeSet::new(),
@@ -84,7 +84,7 @@ impl OsdCore {
             phase_ms: cairn_types::id::mix(seed) % HEARTBEAT_MS,
             waiting: VecDeque::new(),
             early: VecDeque::new(),
-            needed: Epoch(0),
+            requested_epoch: Epoch(0),
             room: Room::default(),
             stopped: false,
             splitting: false,
@@ -404,33 +404,33 @@ impl OsdCore {
     // ----------------------------------------------------------------------------------------------- helpers
 
     /// Advances the local split of each PG that has split in the map. Returns the PGs that cannot apply the map yet.
-    fn split_groups(&mut self) -> BTreeSet<PgId> {
+    fn split_pgs(&mut self) -> BTreeSet<PgId> {
         let map = Arc::clone(&self.map);
         let mut unready = BTreeSet::new();
         // In ascending order, so that a child PG exists before it is split itself.
-        for (id, born) in map.pgs.iter().filter_map(|(id, config)| Some((*id, config.born.as_ref()?))) {
-            let whole = PgId { pool: id.pool, index: born.from };
+        for (id, origin) in map.pgs.iter().filter_map(|(id, config)| Some((*id, config.born.as_ref()?))) {
+            let parent = PgId { pool: id.pool, index: origin.from };
             // A PG that is two splits behind performs them one after the other.
-            if unready.contains(&whole) {
+            if unready.contains(&parent) {
                 unready.insert(id);
                 continue;
             }
-            if !self.pgs.get(&whole).is_some_and(|pg| pg.is_ahead_of(born)) {
+            if !self.pgs.get(&parent).is_some_and(|pg| pg.predates_split(origin)) {
                 continue;
             }
-            if let Some(half) = self.pgs.get(&id).filter(|half| half.is_born_as(born)) {
-                if !half.split_step_is_durable() {
-                    unready.extend([whole, id]);
+            if let Some(child) = self.pgs.get(&id).filter(|child| child.has_origin(origin)) {
+                if !child.split_step_is_durable() {
+                    unready.extend([parent, id]);
                 }
                 continue;
             }
-            if !self.with(whole, |pg, ctx| pg.clear_for_split(ctx, born)) {
-                unready.extend([whole, id]);
+            if !self.with(parent, |pg, ctx| pg.clear_for_split(ctx, origin)) {
+                unready.extend([parent, id]);
             } else if !self.pgs.contains_key(&id)
-                && let Some(half) = self.with(whole, |pg, ctx| pg.split_off(ctx, id, born))
+                && let Some(child) = self.with(parent, |pg, ctx| pg.split_off(ctx, id, origin))
             {
-                self.pgs.insert(id, half);
-                unready.extend([whole, id]);
+                self.pgs.insert(id, child);
+                unready.extend([parent, id]);
             }
         }
         unready
@@ -439,7 +439,7 @@ impl OsdCore {
     /// Applies the map to each PG that has no split pending.
     fn follow_map(&mut self) {
         let led_pgs = self.led_pgs();
-        let unready = self.split_groups();
+        let unready = self.split_pgs();
         let me = self.config.osd;
         for (id, config) in self.map.pgs.iter().filter(|(id, _)| !unready.contains(id)) {
             if [&config.acting, &config.isr, &config.backfill].iter().any(|set| set.contains(&me)) {
@@ -466,7 +466,7 @@ impl OsdCore {
             out: &mut self.out,
             room: self.room,
             full: self.room < Room::ForData,
-            attempts: &mut self.attempts,
+            attempt_counter: &mut self.attempt_counter,
         };
         let result = event(pg, &mut ctx);
         if pg.deadline(&ctx).is_some() {
@@ -564,8 +564,8 @@ impl OsdCore {
     }
 
     fn need_map(&mut self, epoch: Epoch) {
-        if epoch > self.map.epoch && epoch > self.needed {
-            self.needed = epoch;
+        if epoch > self.map.epoch && epoch > self.requested_epoch {
+            self.requested_epoch = epoch;
             self.out.push(Output::NeedMap { epoch });
         }
     }

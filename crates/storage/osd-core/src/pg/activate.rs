@@ -300,8 +300,8 @@ impl Pg {
             .retain(|grant| !ctx.peers.is_spent(ctx.now, grant, since, ctx.map) && !planted(Bug::ServeBeforeLeasesEnd));
         let others = self.config.isr.iter().filter(|osd| **osd != self.me);
         let all = others.map(|osd| primary.members.get(osd)).all(|m| m.is_some_and(Member::is_streaming));
-        let whole = self.log.commit() >= end;
-        if all && whole && self.log.is_settled() && self.durable_c == self.config.c && primary.grants.is_empty() {
+        let committed = self.log.commit() >= end;
+        if all && committed && self.log.is_settled() && self.durable_c == self.config.c && primary.grants.is_empty() {
             primary.phase = Phase::Active;
             primary.knows_commit = true;
             primary.cut_above = None;

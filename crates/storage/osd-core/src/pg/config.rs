@@ -43,10 +43,10 @@ impl Pg {
         self.forget_inspection();
         self.cleared &= !self.is_member();
         self.note_departures(&old);
-        let born = self.follow_birth(ctx);
+        let origin = self.adopt_origin(ctx);
         let begun = self.adopt_local_copy(&old);
         let mut transaction = begun.unwrap_or_else(|| self.transaction());
-        transaction.attributes.extend(born);
+        transaction.attributes.extend(origin);
         transaction.attributes.push(self.membership(ctx.map.epoch));
         let log = transaction.restart.and(self.log_durable().log);
         let durable = Durable { c: Some(self.config.c), log, ..Durable::default() };
@@ -100,8 +100,8 @@ impl Pg {
         anchor.extend(self.log.points_after(self.log.commit()));
         // A member that was replaced deletes its copy, so there is nothing to track.
         let config = &self.config;
-        let whole = !config.up.is_empty() && config.up.iter().all(|osd| config.isr.contains(osd));
-        let of_use = |osd: &&OsdId| !whole || config.up.contains(osd);
+        let up_in_sync = !config.up.is_empty() && config.up.iter().all(|osd| config.isr.contains(osd));
+        let of_use = |osd: &&OsdId| !up_in_sync || config.up.contains(osd);
         let left = old.isr.iter().filter(|osd| **osd != self.me && !config.isr.contains(osd));
         for osd in left.filter(of_use) {
             let open = self.log.after(self.log.commit()).map(|retained| &retained.entry);

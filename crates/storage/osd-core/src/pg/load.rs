@@ -35,15 +35,15 @@ pub struct Remembered {
 #[must_use]
 pub fn remembered(attributes: &[(Vec<u8>, Bytes)]) -> Option<Remembered> {
     let mut found = None;
-    let mut born = None;
+    let mut origin = None;
     for (key, value) in attributes {
         match record::read(key, value) {
             Ok(Record::Member(member)) => found = Some(member),
-            Ok(Record::Born(of)) => born = Some(of),
+            Ok(Record::Origin(of)) => origin = Some(of),
             _ => {}
         }
     }
-    found.map(|member| Remembered { c: member.c, isr: member.isr, born })
+    found.map(|member| Remembered { c: member.c, isr: member.isr, born: origin })
 }
 
 impl Pg {
@@ -68,7 +68,7 @@ impl Pg {
                 Record::Missing(object, blocks) => pg.missing.restore_blocks(object, blocks),
                 Record::Backfill(fill) => pg.missing.restore_backfill(fill),
                 Record::Fresh(object, blocks) => pg.missing.restore_fresh(object, blocks),
-                Record::Born(born) => pg.born = Some(born),
+                Record::Origin(origin) => pg.origin = Some(origin),
             }
         }
         pg.log = Log::load(base, loaded.commit, loaded.log, loaded.pending)?;
@@ -91,7 +91,7 @@ impl Pg {
     pub(super) fn drop_unread(&mut self) {
         let Some(keys) = self.unread.take() else { return };
         self.dropped.extend(keys.into_iter().map(|key| (key, None)));
-        self.dropped.extend(self.born.as_ref().map(record::born));
+        self.dropped.extend(self.origin.as_ref().map(record::origin));
     }
 
     /// Applies the pool's size settings.

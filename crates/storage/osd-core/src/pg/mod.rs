@@ -66,14 +66,14 @@ pub(crate) struct Ctx<'a> {
     /// The store has no space for data.
     pub(crate) full: bool,
     /// Counter for the activations and queries of this incarnation.
-    pub(crate) attempts: &'a mut u64,
+    pub(crate) attempt_counter: &'a mut u64,
 }
 
 impl Ctx<'_> {
     /// An attempt number that is unique across all incarnations of this OSD.
     fn next_attempt(&mut self) -> u64 {
-        *self.attempts += 1;
-        (self.own.incarnation.0 << 32) | *self.attempts
+        *self.attempt_counter += 1;
+        (self.own.incarnation.0 << 32) | *self.attempt_counter
     }
 }
 
@@ -139,7 +139,7 @@ pub(crate) struct Pg {
     /// The progress of a split on this member.
     split: split::Split,
     /// The split that created this copy. Persisted in case the metadata service loses it.
-    born: Option<Born>,
+    origin: Option<Born>,
     /// The configuration in force here: the newest one from a map.
     config: PgConfig,
     /// Time of the last configuration change, placement change or refused proposal.
@@ -191,7 +191,7 @@ impl Pg {
             min_size: 1,
             parts: 1,
             split: split::Split::default(),
-            born: None,
+            origin: None,
             config: PgConfig::default(),
             steady_since: Time(0),
             durable_c: ConfVersion(0),

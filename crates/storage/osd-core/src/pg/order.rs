@@ -164,7 +164,7 @@ impl Pg {
         if !self.is_well_formed(&request) {
             return Err(Refusal::Malformed);
         }
-        let (held, ours) = (self.is_held(), self.is_ours(request.op.object()));
+        let (held, ours) = (self.is_held(), self.owns_object(request.op.object()));
         let Some(primary) = &mut self.primary else { return Err(Refusal::NotPrimary { epoch: ctx.map.epoch }) };
         // The object may now belong to the child PG of a split that the client does not know of yet.
         if request.c < self.config.interval || !ours {

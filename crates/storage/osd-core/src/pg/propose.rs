@@ -123,7 +123,7 @@ impl Pg {
         let placed = up.first() == Some(&self.me) && up.len() == isr.len() && up.iter().all(|osd| isr.contains(osd));
         let well =
             ctx.out.oldest_io_ms(ctx.now) < SLOW_DISK_MS && !primary.members.values().any(|m| m.is_stalled(ctx.now));
-        placed && well && !primary.quiesce.is_on() && self.is_whole(ctx, primary)
+        placed && well && !primary.quiesce.is_on() && self.is_clean(ctx, primary)
     }
 
     /// In-sync members that are down, corrupt or stalled.
@@ -199,7 +199,7 @@ impl Pg {
         let primary = self.primary.as_ref()?;
         let failed = self.failed(ctx);
         let (commit, end) = (self.log.commit(), self.log.end().seq());
-        let whole = |osd: &OsdId| {
+        let can_join = |osd: &OsdId| {
             primary.members.get(osd).is_some_and(|member| {
                 // While a failed member holds back the commit point, having the whole log is enough.
                 let settled = if failed.is_empty() || member.acked < end { commit } else { end };
@@ -215,7 +215,7 @@ impl Pg {
         };
         let outside = primary.members.keys().copied().filter(|osd| !self.config.isr.contains(osd));
         let (filled, caught_up): (Vec<_>, Vec<_>) =
-            outside.filter(whole).partition(|osd| self.config.backfill.contains(osd));
+            outside.filter(can_join).partition(|osd| self.config.backfill.contains(osd));
         if filled.is_empty() && caught_up.is_empty() {
             return None;
         }
@@ -281,7 +281,7 @@ impl Pg {
         let stood = ctx.now.ms_since(self.steady_since) >= ctx.own.lead_back_ms;
         let allowed = !ctx.map.settings.nobalance && !ctx.map.settings.norebalance;
         let busy = self.scrub.is_unfinished() || ctx.map.pools.get(&self.id.pool)?.is_splitting();
-        let ready = stood && allowed && !busy && self.is_fit(ctx, first) && self.is_whole(ctx, self.primary.as_ref()?);
+        let ready = stood && allowed && !busy && self.is_fit(ctx, first) && self.is_clean(ctx, self.primary.as_ref()?);
         ready.then(|| PgConfig { primary: Some(first), ..self.config.clone() })
     }
 

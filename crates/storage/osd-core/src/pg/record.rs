@@ -30,7 +30,7 @@ pub(crate) enum Record {
     Missing(ObjectId, BlockSet),
     Backfill(Backfill),
     Fresh(ObjectId, BlockSet),
-    Born(Born),
+    Origin(Born),
 }
 
 /// This OSD's persisted membership in the PG.
@@ -147,9 +147,9 @@ pub(crate) fn fill(record: Option<Backfill>) -> Attribute {
     (b"b".to_vec(), value)
 }
 
-pub(crate) fn born(born: &Born) -> Attribute {
+pub(crate) fn origin(origin: &Born) -> Attribute {
     let mut w = Writer::new();
-    w.u32(born.from).u64(born.c.0).point(born.at);
+    w.u32(origin.from).u64(origin.c.0).point(origin.at);
     (b"h".to_vec(), Some(w.done()))
 }
 
@@ -216,7 +216,7 @@ fn parse(kind: u8, k: &mut Reader<'_>, v: &mut Reader<'_>) -> Option<Record> {
         b'd' => Record::Dirty(OsdId(k.u32_be()?), k.object_be()?, v.blocks()?),
         b'm' => Record::Missing(k.object_be()?, v.blocks()?),
         b'f' => Record::Fresh(k.object_be()?, v.blocks()?),
-        b'h' => Record::Born(Born { from: v.u32()?, c: ConfVersion(v.u64()?), at: v.point()? }),
+        b'h' => Record::Origin(Born { from: v.u32()?, c: ConfVersion(v.u64()?), at: v.point()? }),
         b'b' => {
             let through = if v.u8()? == 1 { Some(ObjectKey::new(v.object()?)) } else { None };
             Record::Backfill(Backfill { through })

@@ -249,13 +249,13 @@ impl Pg {
     /// Deletes the local copy of a PG that this OSD has left and that is complete elsewhere.
     pub(super) fn clear_stray(&mut self, ctx: &mut Ctx<'_>) {
         let config = &self.config;
-        let whole = !config.up.is_empty()
+        let up_in_sync = !config.up.is_empty()
             && config.up.len() >= self.size
             && config.up.iter().all(|osd| config.isr.contains(osd))
             && ctx.map.pgs.get(&self.id).is_some_and(|now| now.c == config.c);
         // An earlier incarnation may have stopped halfway through the removal.
         let done = self.cleared || self.replica.emptying.is_some();
-        if whole && !self.is_member() && !done && !config.up.contains(&self.me) {
+        if up_in_sync && !self.is_member() && !done && !config.up.contains(&self.me) {
             self.empty(ctx, AfterEmptying::Nothing);
         }
     }

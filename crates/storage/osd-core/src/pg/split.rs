@@ -42,8 +42,8 @@ impl Quiesce {
     }
 
     fn end(&mut self, now: Time) {
-        let rest = BACKOFF_MS << self.failed.min(MAX_BACKOFF_DOUBLINGS);
-        *self = Self { since: None, not_before: now.plus_ms(rest), failed: self.failed + 1 };
+        let backoff_ms = BACKOFF_MS << self.failed.min(MAX_BACKOFF_DOUBLINGS);
+        *self = Self { since: None, not_before: now.plus_ms(backoff_ms), failed: self.failed + 1 };
     }
 
     /// When the pause times out.
@@ -59,18 +59,18 @@ pub(super) enum Split {
     #[default]
     Idle,
     /// The parent is being committed up to the split point.
-    Clearing { at: LogPoint, has_all: bool },
-    /// That commit is durable. `has_all`: this member's copy is usable for the child.
-    Cleared { at: LogPoint, has_all: bool },
+    Clearing { at: LogPoint, complete: bool },
+    /// That commit is durable. `complete`: this member's copy is usable for the child.
+    Cleared { at: LogPoint, complete: bool },
     /// This is a child PG that is not durable yet.
-    Born,
+    NewChild,
 }
 
 impl Split {
     pub(super) fn step_is_durable(&mut self) {
         *self = match *self {
-            Self::Clearing { at, has_all } => Self::Cleared { at, has_all },
-            Self::Idle | Self::Born => Self::Idle,
+            Self::Clearing { at, complete } => Self::Cleared { at, complete },
+            Self::Idle | Self::NewChild => Self::Idle,
             cleared @ Self::Cleared { .. } => cleared,
         };
     }
@@ -79,7 +79,7 @@ impl Split {
 impl Pg {
     /// Quiesces the PG if it should split, and gives up after a timeout.
     pub(super) fn advance_split(&mut self, ctx: &mut Ctx<'_>) {
-        let wanted = self.is_to_split(ctx);
+        let wanted = self.should_split(ctx);
         let Some(primary) = &mut self.primary else { return };
         let quiesce = &mut primary.quiesce;
         match quiesce.since {
@@ -109,15 +109,15 @@ impl Pg {
     }
 
     /// Whether the pool needs more PGs, this one has not split yet, and all its copies are complete.
-    fn is_to_split(&self, ctx: &Ctx<'_>) -> bool {
+    fn should_split(&self, ctx: &Ctx<'_>) -> bool {
         let Some(pool) = ctx.map.pools.get(&self.id.pool).filter(|pool| pool.is_splitting()) else { return false };
-        let half = PgId { index: self.id.index + pool.pg_count, ..self.id };
-        let undivided = self.id.index < pool.pg_count && !ctx.map.pgs.contains_key(&half);
-        undivided && self.primary.as_deref().is_some_and(|primary| self.is_whole(ctx, primary))
+        let child = PgId { index: self.id.index + pool.pg_count, ..self.id };
+        let not_split_yet = self.id.index < pool.pg_count && !ctx.map.pgs.contains_key(&child);
+        not_split_yet && self.primary.as_deref().is_some_and(|primary| self.is_clean(ctx, primary))
     }
 
     /// Whether the PG is active and has all its copies, each in sync and responsive.
-    pub(super) fn is_whole(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
+    pub(super) fn is_clean(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
         let PgConfig { isr, acting, backfill, .. } = &self.config;
         let in_sync = |osd: &cairn_types::OsdId| {
             *osd == self.me
@@ -141,7 +141,7 @@ impl Pg {
     }
 
     /// Whether an object belongs to this PG.
-    pub(super) fn is_ours(&self, object: ObjectId) -> bool {
+    pub(super) fn owns_object(&self, object: ObjectId) -> bool {
         object.hash() & u64::from(self.parts - 1) == u64::from(self.id.index)
     }
 
@@ -154,21 +154,21 @@ impl Pg {
     }
 
     /// Whether this OSD's copy came from exactly this split. After a loss of metadata it may come from another, forgotten one.
-    pub(crate) fn is_born_as(&self, born: &Born) -> bool {
-        self.born == Some(*born)
+    pub(crate) fn has_origin(&self, origin: &Born) -> bool {
+        self.origin == Some(*origin)
     }
 
     /// Takes the PG's origin from the map. A copy that came from another split is useless.
-    pub(super) fn follow_birth(&mut self, ctx: &mut Ctx<'_>) -> Option<record::Attribute> {
-        let born = self.config.born.filter(|born| self.born != Some(*born))?;
-        if self.born.replace(born).is_some() {
-            self.disown(ctx);
+    pub(super) fn adopt_origin(&mut self, ctx: &mut Ctx<'_>) -> Option<record::Attribute> {
+        let origin = self.config.born.filter(|origin| self.origin != Some(*origin))?;
+        if self.origin.replace(origin).is_some() {
+            self.invalidate_copy(ctx);
         }
-        Some(record::born(&born))
+        Some(record::origin(&origin))
     }
 
     /// Marks this member's copy as unusable. It will be backfilled or deleted.
-    fn disown(&mut self, ctx: &mut Ctx<'_>) {
+    fn invalidate_copy(&mut self, ctx: &mut Ctx<'_>) {
         self.step_down(ctx);
         self.replica.forget_primary();
         self.usable = false;
@@ -183,22 +183,22 @@ impl Pg {
     }
 
     /// Whether this member has yet to perform the split that the map shows.
-    pub(crate) fn is_ahead_of(&self, born: &Born) -> bool {
-        self.config.c < born.c
+    pub(crate) fn predates_split(&self, origin: &Born) -> bool {
+        self.config.c < origin.c
     }
 
     /// Whether every step so far is durable.
     pub(crate) fn split_step_is_durable(&self) -> bool {
-        !matches!(self.split, Split::Clearing { .. } | Split::Born)
+        !matches!(self.split, Split::Clearing { .. } | Split::NewChild)
     }
 
     /// Step one: stops serving, commits the log up to the split point, and drops it. Returns true once that is durable. Only
     /// then may the child start, because pending entries may touch its objects and must not be applied over its writes.
-    pub(crate) fn clear_for_split(&mut self, ctx: &mut Ctx<'_>, born: &Born) -> bool {
+    pub(crate) fn clear_for_split(&mut self, ctx: &mut Ctx<'_>, origin: &Born) -> bool {
         match self.split {
-            Split::Cleared { at, .. } if at == born.at => return true,
+            Split::Cleared { at, .. } if at == origin.at => return true,
             Split::Clearing { .. } => return false,
-            Split::Idle | Split::Cleared { .. } | Split::Born => {}
+            Split::Idle | Split::Cleared { .. } | Split::NewChild => {}
         }
         // Once this OSD says that it has the new map, the new primary relies on it serving nothing under the old one.
         self.step_down(ctx);
@@ -206,20 +206,20 @@ impl Pg {
         // Departures from the in-sync set are not tracked across a split, so drop all absent records.
         self.config.isr = ctx.map.pgs.get(&self.id).map(|now| now.isr.clone()).unwrap_or_default();
         self.absents.clear();
-        let has_all = self.usable && !self.missing.is_backfilling() && self.log.end() == born.at;
-        let has_all = has_all || planted(Bug::SplitStale);
-        let mut gone = Vec::new();
-        if has_all {
+        let complete = self.usable && !self.missing.is_backfilling() && self.log.end() == origin.at;
+        let complete = complete || planted(Bug::SplitStale);
+        let mut trimmed = Vec::new();
+        if complete {
             let through = self.log.end().seq();
             self.commit_through(through);
-            gone = self.log.trim(through);
+            trimmed = self.log.trim(through);
         } else {
-            self.disown(ctx);
+            self.invalidate_copy(ctx);
         }
         let mut transaction = self.transaction();
         // An unread log may have pending entries too. The store never truncates below its own commit point.
         transaction.rewind = self.unread.is_some().then_some(0);
-        if !gone.is_empty() {
+        if !trimmed.is_empty() {
             transaction.trim = Some(self.log.base().seq());
             transaction.attributes.push(record::base(self.log.base()));
             let rows = self.duplicates.snapshot(self.log.commit());
@@ -227,42 +227,42 @@ impl Pg {
         }
         transaction.attributes.push(self.membership(ctx.map.epoch));
         self.store(ctx, transaction, Durable { split: true, ..Durable::default() });
-        self.split = Split::Clearing { at: born.at, has_all };
+        self.split = Split::Clearing { at: origin.at, complete };
         false
     }
 
     /// Step two: creates the child from this OSD's copy of the parent. The parent applies the new configuration once the
     /// child is durable.
-    pub(crate) fn split_off(&mut self, ctx: &mut Ctx<'_>, id: PgId, born: &Born) -> Option<Self> {
-        let Split::Cleared { has_all, .. } = self.split else { return None };
-        let mut half = Self::new(id, self.me);
-        half.follow_pool(ctx);
-        half.config.c = ConfVersion(born.c.0 - 1);
-        half.config.isr = ctx.map.pgs.get(&id).map(|now| now.isr.clone()).unwrap_or_default();
-        half.split = Split::Born;
-        half.born = Some(*born);
-        half.usable = has_all;
-        half.touched = true;
-        let mut attributes = vec![record::born(born)];
-        if has_all {
-            half.log.restart(self.log.base());
+    pub(crate) fn split_off(&mut self, ctx: &mut Ctx<'_>, id: PgId, origin: &Born) -> Option<Self> {
+        let Split::Cleared { complete, .. } = self.split else { return None };
+        let mut child = Self::new(id, self.me);
+        child.follow_pool(ctx);
+        child.config.c = ConfVersion(origin.c.0 - 1);
+        child.config.isr = ctx.map.pgs.get(&id).map(|now| now.isr.clone()).unwrap_or_default();
+        child.split = Split::NewChild;
+        child.origin = Some(*origin);
+        child.usable = complete;
+        child.touched = true;
+        let mut attributes = vec![record::origin(origin)];
+        if complete {
+            child.log.restart(self.log.base());
             // The child takes over its corrupt blocks that await repair. If the map shows that it has split again, its own
             // children find theirs there.
-            let parts = 2 * u64::from(id.index - born.from);
-            half.missing.begin_blocks(self.missing.of(|object| object.hash() % parts == u64::from(id.index)));
-            attributes.push(record::base(half.log.base()));
+            let parts = 2 * u64::from(id.index - origin.from);
+            child.missing.begin_blocks(self.missing.of(|object| object.hash() % parts == u64::from(id.index)));
+            attributes.push(record::base(child.log.base()));
             if !planted(Bug::SplitWithoutDups) {
                 let rows = self.duplicates.snapshot(self.log.commit());
                 attributes.extend(rows.iter().map(|row| record::session(row.session, Some(row))));
-                half.duplicates.replace(rows);
+                child.duplicates.replace(rows);
             }
         }
-        attributes.push(half.membership(ctx.map.epoch));
-        let mut transaction = half.transaction();
-        transaction.restart = (half.log.base().seq() > 0).then(|| half.log.base());
+        attributes.push(child.membership(ctx.map.epoch));
+        let mut transaction = child.transaction();
+        transaction.restart = (child.log.base().seq() > 0).then(|| child.log.base());
         transaction.attributes.extend(attributes);
-        let durable = Durable { split: true, ..half.log_durable() };
-        half.store(ctx, transaction, durable);
-        Some(half)
+        let durable = Durable { split: true, ..child.log_durable() };
+        child.store(ctx, transaction, durable);
+        Some(child)
     }
 }
