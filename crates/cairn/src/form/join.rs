@@ -39,10 +39,10 @@ pub(crate) async fn join(options: Join) -> Outcome {
         let message = format!("the other hosts cannot reach {address}; name an address that they reach with --address");
         return Err(Failure::new(Code::Failed, message));
     }
-    let newcomer = JoiningHost { node: host.node(), address, control_plane: options.control_plane };
-    newcomer.check().map_err(|error| failed(&error))?;
-    let welcome = request_join(&token, &newcomer).await.map_err(|error| failed(&error))?;
-    let base_port = own_port(&welcome.members, &newcomer).unwrap_or(host.base_port());
+    let joining = JoiningHost { node: host.node(), address, control_plane: options.control_plane };
+    joining.check().map_err(|error| failed(&error))?;
+    let reply = request_join(&token, &joining).await.map_err(|error| failed(&error))?;
+    let base_port = own_port(&reply.members, &joining).unwrap_or(host.base_port());
     if let Some(wanted) = host.base_port.filter(|wanted| *wanted != base_port) {
         let message = format!(
             "--base-port {wanted}: the cluster expects this host's metadata member on port {base_port}; leave the flag \
@@ -51,18 +51,18 @@ pub(crate) async fn join(options: Join) -> Outcome {
         return Err(Failure::new(Code::Failed, message));
     }
     let network = Network { address, base_port, insecure_listen: host.insecure_listen, door: false };
-    check_ports(&network, &welcome.members)?;
-    let node = welcome.seat.as_ref().map(|seat| seat.orchestrator(&network));
+    check_ports(&network, &reply.members)?;
+    let node = reply.seat.as_ref().map(|seat| seat.orchestrator(&network));
     node.iter().try_for_each(check_node)?;
     warn_if_exposed(address);
     let layout = host.layout()?;
     let authority = layout.pki().join("ca.crt");
-    std::fs::write(&authority, &welcome.authority)
+    std::fs::write(&authority, &reply.authority)
         .map_err(Failure::while_(format!("cannot write {}", authority.display())))?;
     let place = (host.zone.clone(), host.rack.clone());
-    let mut cluster = Cluster::of_host(newcomer.node, place, welcome.members, network);
+    let mut cluster = Cluster::of_host(joining.node, place, reply.members, network);
     cluster.restart_delay_ms = host.restart_delay_ms;
-    if let (Some(seat), Some(node)) = (&welcome.seat, &node) {
+    if let (Some(seat), Some(node)) = (&reply.seat, &node) {
         seat.credentials.install(&layout, node).map_err(|error| failed(&error))?;
     }
     cluster.orchestrator = node;
@@ -83,7 +83,7 @@ fn read_token(token: &str) -> Result<String, Failure> {
 }
 
 /// The port that the cluster expects the member at our address on.
-fn own_port(members: &[cairn_host::cluster::Member], newcomer: &JoiningHost) -> Option<u16> {
+fn own_port(members: &[cairn_host::cluster::Member], joining: &JoiningHost) -> Option<u16> {
     let addresses = members.iter().filter_map(|member| member.address.parse::<std::net::SocketAddr>().ok());
-    addresses.filter(|address| address.ip() == newcomer.address).map(|address| address.port()).next()
+    addresses.filter(|address| address.ip() == joining.address).map(|address| address.port()).next()
 }
