@@ -50,6 +50,10 @@ async fn rotate(
     }
     let rotated = keys.store().await?.rotate(&meta, volume.data_id(), None).await.map_err(EncryptionError::from)?;
     let version = rotated.envelopes.iter().map(|envelope| envelope.version).min();
-    tracing::info!(volume = volume.id, version, "data keys wrapped with the current wrapping key");
+    tracing::info!(
+        volume = volume.id,
+        wrapping_key_version = version,
+        "data keys wrapped with the current wrapping key"
+    );
     Ok(EncryptionKeyRotateResponse {})
 }

@@ -19,7 +19,7 @@ pub(crate) async fn usage(client: &MetaClient, volume: &meta::Volume) -> Option<
         Ok(Err(why)) => why,
         Err(_) => format!("the OSDs did not answer in full within {} s", USAGE_TIMEOUT.as_secs()),
     };
-    tracing::warn!(why, "cannot measure the volume's space usage");
+    tracing::warn!(reason = why, "cannot measure the volume's space usage");
     None
 }
 

@@ -77,7 +77,7 @@ impl Calls {
         let released = self.release(name, source.as_ref()).await;
         let volume = made?;
         released?;
-        tracing::info!(volume = volume.id, pool = volume.pool_name, size = volume.size, "volume created");
+        tracing::info!(volume = volume.id, pool = volume.pool_name, size_bytes = volume.size, "volume created");
         if volume.parents.len() >= FLATTEN_DEPTH {
             self.flatten_queue.request(VolumeId(volume.id));
         }
@@ -303,7 +303,7 @@ impl Calls {
         let number = match self.handles.number(text).await {
             // This cluster never published it. The attacher retries every error, so its VolumeAttachment would stay for ever.
             Err(CsiError::Foreign(foreign)) => {
-                tracing::warn!(%foreign, "nothing to unpublish for another cluster's volume");
+                tracing::warn!(detail = %foreign, "nothing to unpublish for another cluster's volume");
                 None
             }
             number => number?,

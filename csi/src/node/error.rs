@@ -25,7 +25,7 @@ pub(crate) enum NodeError {
     Attach { code: Code, message: String },
     #[error("the attach daemon answered without an {0}")]
     Unreadable(&'static str),
-    #[error("the volume is exported as {0}, which is not a block device; unexport it first")]
+    #[error("the volume is exported as {0}, which is not a block device; run `cairn volume detach` on this node first")]
     NotADevice(String),
     #[error("the volume was published in the unknown mode `{}`; run the same version of the controller and \
         node plugins", .0.escape_debug())]

@@ -60,7 +60,7 @@ pub(super) fn mounted(device: &Path, size: u64) -> Result<(), NodeError> {
     // Where it is published read-only it cannot grow, where it is staged it can.
     let all = mounts::table().map_err(NodeError::system("reading the mount table", device))?;
     let writable = all.into_iter().find(|mount| mount.source == device && !mount.read_only);
-    tracing::info!(device = %device.display(), bytes, size, "growing the filesystem");
+    tracing::info!(device = %device.display(), filesystem_bytes = bytes, device_bytes = size, "growing the filesystem");
     Ok(tool::run(command.arg(writable.ok_or(NodeError::ReadOnlyGrowth)?.point)).map(drop)?)
 }
 

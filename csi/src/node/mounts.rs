@@ -122,7 +122,7 @@ pub(super) fn release(point: &Path) -> Result<(), NodeError> {
     unmount(point)?;
     let Ok(found) = std::fs::symlink_metadata(point) else { return Ok(()) };
     if let Err(error) = std::fs::remove_dir(point) {
-        tracing::warn!(%error, point = %point.display(), "cannot remove the staging directory");
+        tracing::warn!(%error, directory = %point.display(), "cannot remove the staging directory");
         return Ok(());
     }
     std::fs::create_dir(point)

@@ -100,7 +100,7 @@ impl Calls {
         let has_export = self.attach.find(volume).await?.is_some_and(is_working);
         match self.keys.keyring(client, found.data_id(), found.key_id).await {
             Err(error) if has_export => {
-                tracing::warn!(%error, "cannot unwrap the data keys; using the volume's existing export");
+                tracing::warn!(%error, "cannot unwrap the data keys; using the volume's existing device on this node");
                 Ok(Keyring::default())
             }
             keyring => Ok(keyring?),
@@ -178,7 +178,7 @@ impl Calls {
     /// A filesystem that could not be grown, and is intact, is still mounted: its data matters more than its size.
     async fn grow_offline(&self, exported: &Exported) -> Result<(), NodeError> {
         let size = exported.size;
-        tracing::info!(device = exported.device, size, "growing the filesystem");
+        tracing::info!(device = exported.device, device_bytes = size, "growing the filesystem");
         let failure = match self.rewrite(exported, move |device| ext::grow_offline(device, size)).await {
             Ok(()) => None,
             Err(NodeError::RolledBack(cause)) if !matches!(*cause, NodeError::Damaged { .. }) => {
@@ -237,7 +237,7 @@ impl Staging {
             return Err(occupied(&mount));
         }
         if mount.source != self.device {
-            tracing::warn!(stale = %mount.source.display(), point = %point.display(), "unmounting a dead filesystem");
+            tracing::warn!(old_device = %mount.source.display(), mount_point = %point.display(), "unmounting a dead filesystem");
             mounts::detach(point).map_err(NodeError::system("unmounting a dead filesystem", point))?;
         } else if !mounts::has_stopped(&mount) {
             return same_access(&mount, self.is_read_only()).map(|()| true);
@@ -248,7 +248,7 @@ impl Staging {
             {
                 return Err(NodeError::Stopped(other.point));
             }
-            tracing::warn!(point = %point.display(), "unmounting a filesystem that stopped after an error");
+            tracing::warn!(mount_point = %point.display(), "unmounting a filesystem that stopped after an error");
         }
         mounts::release(point).map(|()| false)
     }
@@ -266,7 +266,10 @@ impl Staging {
             }
             DeviceContent::Empty | DeviceContent::Unfinished => {
                 let kind = asked.unwrap_or(Filesystem::DEFAULT);
-                tracing::info!(device = %device.display(), size = self.exported.size, %kind, "formatting an empty volume");
+                tracing::info!(
+                    device = %device.display(), size_bytes = self.exported.size, filesystem = %kind,
+                    "formatting an empty volume"
+                );
                 return format::format(device, kind).map(|()| kind);
             }
             DeviceContent::Filesystem { kind, .. } => kind,

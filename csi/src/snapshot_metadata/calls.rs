@@ -136,7 +136,7 @@ async fn answer(view: Volume, query: Query, feed: PageSender, _permit: OwnedSema
         Err(SendError::CallerGone(left)) => Err(left),
     };
     if let Err(left) = told {
-        tracing::info!(?left, "caller abandoned the snapshot metadata stream");
+        tracing::info!(reason = ?left, "caller abandoned the snapshot metadata stream");
     }
 }
 

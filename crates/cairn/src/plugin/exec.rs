@@ -129,7 +129,9 @@ fn conclude(
     let is_cut = |error: &std::io::Error| error.kind() == ErrorKind::ConnectionAborted;
     match (received, code.and_then(|code| u8::try_from(code).ok())) {
         (Ok(summary), Some(0)) => Ok((0, summary)),
-        (Err(error), _) if !is_cut(&error) => Err(Failure::new(Code::Failed, format!("the export failed: {error}"))),
+        (Err(error), _) if !is_cut(&error) => {
+            Err(Failure::new(Code::Failed, format!("the export of the volume's data failed: {error}")))
+        }
         (_, Some(code @ 1..)) if is_remote_code => Ok((code, Vec::new())),
         _ => Err(Failure::new(Code::Unreachable, "`kubectl exec` failed; it is not known how far the command got")),
     }

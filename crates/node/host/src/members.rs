@@ -81,7 +81,7 @@ async fn poll_members(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<
     match cluster.save(layout) {
         Ok(()) => {
             tracing::info!(
-                members = ?cluster.meta_endpoints(), own = ?cluster.own_members,
+                members = ?cluster.meta_endpoints(), members_on_this_host = ?cluster.own_members,
                 "metadata members updated in this host's cluster.json"
             )
         }

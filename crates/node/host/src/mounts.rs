@@ -26,7 +26,7 @@ pub(crate) fn unmount(point: &Path) {
         return;
     }
     if let Err(error) = rustix::mount::unmount(point, UnmountFlags::FORCE | UnmountFlags::DETACH) {
-        tracing::warn!(point = %point.display(), %error, "cannot unmount a filesystem, even by force");
+        tracing::warn!(mount_point = %point.display(), %error, "cannot unmount a filesystem, even by force");
     }
 }
 

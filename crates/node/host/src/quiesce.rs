@@ -80,8 +80,10 @@ async fn sync_filesystems() -> Result<(), String> {
 async fn within(limit: Duration, what: &str, step: impl Future<Output = Result<(), String>>) -> bool {
     match tokio::time::timeout(limit, step).await {
         Ok(Ok(())) => return true,
-        Ok(Err(error)) => tracing::warn!(what, error, "host shutdown step failed; leaving it to the forced teardown"),
-        Err(_) => tracing::warn!(what, "host shutdown step timed out; leaving it to the forced teardown"),
+        Ok(Err(error)) => {
+            tracing::warn!(step = what, error, "host shutdown step failed; leaving it to the forced teardown")
+        }
+        Err(_) => tracing::warn!(step = what, "host shutdown step timed out; leaving it to the forced teardown"),
     }
     false
 }

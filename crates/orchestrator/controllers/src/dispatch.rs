@@ -62,7 +62,7 @@ pub(crate) async fn reconcile(context: &Context, key: &Key) -> Verdict {
             Verdict::After(Duration::from_millis(20))
         }
         Err(error) => {
-            tracing::info!(?key, %error, "Kubernetes object reconcile failed; retrying");
+            tracing::info!(object = ?key, %error, "Kubernetes object reconcile failed; retrying");
             Verdict::Failed
         }
     }

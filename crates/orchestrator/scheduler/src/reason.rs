@@ -109,7 +109,7 @@ impl Rejections {
         let frequent = self.reasons.iter().max_by_key(|(_, count)| **count);
         match frequent {
             Some((reason, _)) => self.with_remedy(reason.remedy()),
-            None => "0/0 nodes are available: no node has registered; start an agent".to_owned(),
+            None => "0/0 nodes are available: no node has registered; start a node agent".to_owned(),
         }
     }
 

@@ -81,11 +81,11 @@ async fn move_volume(volume: VolumeId, device: Arc<dyn AttachedDevice>) -> Volum
 
 /// It holds no lock of the daemon, so an unexport closes the session and ends it.
 async fn flatten(volume: VolumeId, device: Arc<dyn AttachedDevice>) -> (VolumeId, Result<(), SourceError>) {
-    tracing::info!(%volume, parents = device.parents(), "flattening a deep clone");
+    tracing::info!(%volume, parents = device.parents(), "flattening a clone that has many parent snapshots");
     let result = device.flatten_slowly(&format!("flatten-{volume}")).await;
     match &result {
         Ok(()) => tracing::info!(%volume, "clone flattened"),
-        Err(error) => tracing::warn!(%volume, %error, "flattening stopped"),
+        Err(error) => tracing::warn!(%volume, %error, "flattening of a clone stopped"),
     }
     (volume, result)
 }

@@ -13,7 +13,7 @@ pub(crate) struct Exporters(pub(crate) Vec<Arc<dyn Exporter>>);
 /// Why no exporter can be selected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChoiceError {
-    #[error("there is no exporter `{name}`; there are: {have}")]
+    #[error("there is no exporter `{name}`; the ways to export a volume as a device are: {have}")]
     Unknown { name: String, have: String },
     #[error(
         "this machine cannot export a volume as a block device: {why}; `cairn volume attach --nbd` works without one"

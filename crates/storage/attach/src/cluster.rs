@@ -136,7 +136,8 @@ impl VolumeSource for Cluster {
         let claim = Claim { volume: request.volume, node, mode, steal, replaces: request.continues, restores: None };
         let (holding, volume) = Holding::attach_volume(&service, &claim).await?;
         tracing::info!(
-            volume = %request.volume, generation = %holding.generation, session = %holding.session, epoch = %holding.epoch,
+            volume = %request.volume, attachment_generation = %holding.generation,
+            io_session_id = %holding.session, map_epoch = %holding.epoch,
             "volume attached"
         );
         let generation = holding.generation;

@@ -130,13 +130,13 @@ pub(crate) struct ExportStatus {
 pub(crate) enum DaemonError {
     #[error(transparent)]
     Choice(#[from] ChoiceError),
-    #[error("{volume} is already exported by {exporter} in mode {mode:?}; unexport it first")]
+    #[error("{volume} is already exported as a device ({exporter}) in mode {mode:?}; detach it from this node first")]
     ConflictingExport { volume: VolumeId, exporter: String, mode: AttachMode },
-    #[error("{volume} is not exported on this node")]
+    #[error("{volume} is not exported on this node: it has no device here")]
     NotExported { volume: VolumeId },
     #[error("{volume} is attached in mode {mode:?}, not exclusively; detach it from all nodes, and try again")]
     NotExclusive { volume: VolumeId, mode: AttachMode },
-    #[error("this node exports {MAX_EXPORTS} volumes already; unexport one first")]
+    #[error("this node exports {MAX_EXPORTS} volumes as devices already, which is the limit; detach one first")]
     TooMany,
     #[error("{volume} has had {} data keys since it was attached; detach it and attach it again", Keyring::MAX_KEYS)]
     TooManyKeys { volume: VolumeId },
@@ -301,7 +301,7 @@ impl Daemon {
         }
         self.activate(lock, volume, Active::new(device, export, None));
         let generation = record.generation;
-        tracing::info!(%volume, name = record.name, %generation, endpoint = ?record.endpoint, "volume exported");
+        tracing::info!(%volume, name = record.name, %generation, endpoint = ?record.endpoint, "volume exported as a device");
         Ok(self.status(volume, record))
     }
 
@@ -311,10 +311,10 @@ impl Daemon {
         if let Err(error) = detached {
             tracing::warn!(
                 %volume, %error,
-                "could not detach after a failed export; the volume may still be listed as attached to this node"
+                "could not detach after a failed device setup; the volume may still be listed as attached to this node"
             );
         } else if let Err(error) = self.write(volume, None).await {
-            tracing::warn!(%volume, %error, "could not delete the record of a failed export from the attach daemon's state file");
+            tracing::warn!(%volume, %error, "could not delete the record of a failed device setup from the state file");
         }
     }
 
@@ -329,7 +329,7 @@ impl Daemon {
         if removal == Removal::IfIdle
             && let Err(error) = self.try_resume(&lock, volume, request_id).await
         {
-            tracing::warn!(%volume, %error, "removing an export that could not be taken over from the previous attach daemon");
+            tracing::warn!(%volume, %error, "removing a device that could not be taken over from the previous attach daemon");
         }
         if self.record(volume).await.is_none() {
             return Ok(());
@@ -363,13 +363,13 @@ impl Daemon {
             Err(error) => {
                 tracing::warn!(
                     %volume, %error,
-                    "could not detach the volume at the metadata service; it is unexported from this node anyway"
+                    "could not detach the volume at the metadata service; its device is removed from this node anyway"
                 )
             }
             Ok(()) => {}
         }
         self.write(volume, None).await?;
-        tracing::info!(%volume, "volume unexported");
+        tracing::info!(%volume, "volume unexported: its device is removed from this node");
         Ok(())
     }
 
@@ -492,7 +492,7 @@ impl Daemon {
         leaving.for_each(|one| drop(all.spawn(one)));
         all.join_all().await;
         if let Err(error) = self.keys.keep().await {
-            tracing::error!(%error, "exiting, but the keeper process has no copy of the data keys; encrypted volumes will fail");
+            tracing::error!(%error, "exiting, but the keeper daemon lacks the data keys; encrypted volumes will fail");
         }
     }
 }
@@ -553,7 +553,7 @@ async fn keep(volume: VolumeId, export: &dyn Export) {
         while let Err(error) = export.keep().await {
             tracing::warn!(
                 %volume, %error,
-                "delaying shutdown until the keeper has the device's descriptor, to hold the device open during a restart"
+                "delaying shutdown until the keeper daemon (holds devices open across restarts) has this device's descriptor"
             );
             tokio::time::sleep(KEEP_PAUSE).await;
         }
@@ -561,7 +561,7 @@ async fn keep(volume: VolumeId, export: &dyn Export) {
     if tokio::time::timeout(KEEP_TIMEOUT, kept).await.is_err() {
         tracing::error!(
             %volume,
-            "exiting without a keeper process to hold the device open; users of the device may see I/O errors"
+            "exiting without a keeper daemon to hold the device open; users of the device may see I/O errors"
         );
     }
 }

@@ -78,7 +78,7 @@ pub enum IoError {
     #[error("invalid I/O request: the range ends beyond the device")]
     OutOfRange,
     /// The session was closed while the request was in flight.
-    #[error("the volume's I/O session was closed")]
+    #[error("the volume is closed and accepts no more I/O")]
     Closed,
     /// An OSD's reply violates the protocol.
     #[error("an OSD broke the data-path protocol")]

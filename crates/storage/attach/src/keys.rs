@@ -69,7 +69,10 @@ impl KeptKeys {
         match removed.await {
             Err(ExportError::Keeper(error)) if error.is_not_running() => {}
             Err(error) => {
-                tracing::warn!(%volume, %error, "cannot erase a detached volume's keys from the keeper process's memory")
+                tracing::warn!(
+                    %volume, %error,
+                    "cannot erase a detached volume's keys from the keeper daemon (holds devices open)"
+                )
             }
             Ok(()) => {}
         }

@@ -118,7 +118,7 @@ impl Overlay {
         let new = blocks.end - blocks.start - index.range(blocks.clone()).count() as u64;
         if index.len() as u64 + new > MAX_BLOCKS {
             tracing::warn!(
-                limit = MAX_BLOCKS * BLOCK,
+                limit_bytes = MAX_BLOCKS * BLOCK,
                 "write refused: the local scratch file (overlay) for journal replay on a read-only volume is full"
             );
             return Err(IoError::NoSpace);

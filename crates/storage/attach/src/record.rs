@@ -97,7 +97,7 @@ pub(crate) enum RecordError {
         source: io::Error,
     },
     /// The file cannot be parsed.
-    #[error("{} is corrupt: {reason}; move it away to start without exports", path.display())]
+    #[error("{} is corrupt: {reason}; move it away to start without the devices that it lists", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,

@@ -32,8 +32,8 @@ impl Daemon {
         for (volume, record) in self.records().await {
             if let Some(original) = record.directory.filter(|original| is_in_use(Path::new(original), &self.dir)) {
                 tracing::warn!(
-                    %volume, original,
-                    "dropping an export that was copied from a running daemon's directory; that daemon keeps the device"
+                    %volume, original_directory = original,
+                    "dropping a device record copied from another running attach daemon's directory; that daemon keeps the device"
                 );
                 self.write(volume, None).await?;
             }
@@ -44,7 +44,7 @@ impl Daemon {
                 if records.get(&volume).is_none_or(|record| record.endpoint.is_none()) {
                     tracing::warn!(
                         %volume, exporter = exporter.name(),
-                        "removing leftovers of an unrecorded export: a device or socket that the attach daemon's \
+                        "removing leftovers of an exported volume: a device or socket that the attach daemon's \
                          state file does not list"
                     );
                     exporter.sweep(volume).await?;
@@ -78,7 +78,7 @@ impl Daemon {
     ) -> Result<VolumeGuard, DaemonError> {
         let mut pause = FIRST_PAUSE;
         while let Err(error) = self.try_resume(&lock, volume, request_id).await {
-            tracing::warn!(%volume, %error, "cannot resume the export yet after the attach daemon's restart");
+            tracing::warn!(%volume, %error, "cannot resume the exported device yet after the attach daemon's restart");
             lock.set_takeover_error(Some(error.to_string()));
             if self.shutdown.is_cancelled() {
                 return Err(error);
@@ -160,7 +160,7 @@ impl Daemon {
         let (export, lost) = match self.export_again(volume, &mut record, exporter.as_ref(), &held).await {
             Err(DaemonError::Choice(why)) => {
                 tracing::error!(
-                    %volume, %why,
+                    %volume, reason = %why,
                     "volume is no longer exported: its kind of device is not available after the attach daemon's restart"
                 );
                 crate::daemon::close(held.device.as_ref()).await;
@@ -195,7 +195,10 @@ impl Daemon {
             Err(why @ ExportError::NothingToResume { .. }) => why,
             Err(other) => return Err(other.into()),
         };
-        tracing::error!(%volume, %why, "cannot take over the device; its users see I/O errors, and a new device is created");
+        tracing::error!(
+            %volume, reason = %why,
+            "cannot take over the device; its users see I/O errors, and a new device is created"
+        );
         exporter.sweep(volume).await?;
         let lost = match &record.endpoint {
             Some(RecordedEndpoint::Device(path)) if exporter.remains().await?.contains(&volume) => LostDevice::at(path),
@@ -220,7 +223,7 @@ impl Daemon {
         why: &SourceError,
     ) -> Result<(), DaemonError> {
         tracing::error!(
-            %volume, %why,
+            %volume, reason = %why,
             "the volume's attachment cannot be continued after a restart; I/O fails now"
         );
         let device: Arc<dyn AttachedDevice> = Arc::new(Fenced { size: record.size });
@@ -258,12 +261,15 @@ impl Daemon {
             if let Some((volume, error)) = failure.as_ref().filter(|_| well) {
                 tracing::error!(
                     %volume, %error,
-                    "the keeper process does not hold this device open; a restart of the attach daemon would cause I/O errors"
+                    "the keeper daemon does not hold this device open; a restart of the attach daemon would cause I/O errors"
                 );
             }
             let keys = self.keys.keep().await;
             if let Some(error) = keys.as_ref().err().filter(|_| well) {
-                tracing::error!(%error, "the keeper process lacks the data keys; a restart would fail encrypted volumes");
+                tracing::error!(
+                    %error,
+                    "the keeper daemon (holds devices open) lacks the data keys; a restart would fail encrypted volumes"
+                );
             }
             well = failure.is_none() && keys.is_ok();
         }

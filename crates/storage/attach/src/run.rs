@@ -231,7 +231,7 @@ async fn serve_locked(
     readiness.set(Phase::Started(daemon.clone()));
     tracing::info!(
         socket = %config.socket.display(), node = %config.node,
-        "attach ready: the daemon accepts requests to export volumes"
+        "attach daemon ready: it accepts requests to export volumes as block devices"
     );
     let server = tonic::transport::Server::builder()
         .add_service(AttachDaemonServer::new(Service { daemon: daemon.clone(), location: config.location }))

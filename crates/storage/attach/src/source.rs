@@ -72,7 +72,8 @@ pub trait AttachedDevice: BlockDevice {
     /// [`SourceError`]; the volume remains usable with its present key.
     async fn rekey(&self, _key: DataKey, _envelope: KeyEnvelope, _request_id: &str) -> Result<(), SourceError> {
         let message =
-            "this export cannot be re-encrypted, because it is fenced or read-only; attach the volume again".into();
+            "the volume cannot be re-encrypted, because its device is fenced or read-only; attach the volume again"
+                .into();
         Err(SourceError::Refused { code: Code::FailedPrecondition, message })
     }
 
@@ -150,7 +151,9 @@ pub trait VolumeSource: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
     /// The attachment to be continued has ended: another node has the volume, or it was detached.
-    #[error("the attachment of {volume} to this node has ended; unexport it here, and publish it again to use it")]
+    #[error(
+        "the attachment of {volume} to this node has ended; remove its device here (unexport), and publish it again to use it"
+    )]
     Ended {
         /// The detached volume.
         volume: VolumeId,

@@ -333,7 +333,7 @@ impl Driver {
         {
             tracing::warn!(
                 volume = %self.config.volume, generation = %self.config.generation, %error,
-                "data session failed; all further I/O of this attachment of the volume fails"
+                "fatal error in the volume client; all further I/O of this attachment of the volume fails"
             );
         }
     }

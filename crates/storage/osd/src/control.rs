@@ -285,7 +285,7 @@ fn change_to(change: &PgChange) -> meta::PgChange {
 
 fn decision_from(outcome: meta::PgOutcome) -> Option<PgDecision> {
     if !outcome.refused.is_empty() {
-        tracing::info!(pg = ?outcome.pg, refused = outcome.refused, "PG change refused by the metadata service");
+        tracing::info!(pg = ?outcome.pg, reason = outcome.refused, "change of a PG's OSDs refused by the metadata service");
     }
     let (pg, now) = <(PgId, PgConfig)>::try_from(outcome.now?).ok()?;
     Some(PgDecision { pg, applied: outcome.applied, now })

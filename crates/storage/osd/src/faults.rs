@@ -50,7 +50,7 @@ fn reload(file: &Path, disk: &FaultyDisk, known: &mut String) {
     }
     match parse_faults(&text) {
         Ok(faults) => {
-            tracing::warn!(?faults, happened = disk.happened(), "injected disk faults changed");
+            tracing::warn!(?faults, injected_so_far = disk.happened(), "injected disk faults changed");
             disk.set_faults(faults);
         }
         Err(error) => {

@@ -188,9 +188,12 @@ impl Monitor {
         let client = self.client.clone();
         async move {
             match client.grow_osd(request).await {
-                Ok(_) => tracing::info!(capacity, "the OSD has grown with its disk"),
+                Ok(_) => tracing::info!(capacity_bytes = capacity, "the OSD has grown with its disk"),
                 Err(error) => {
-                    tracing::warn!(%error, capacity, "cannot report the OSD's new capacity to the metadata service; retrying")
+                    tracing::warn!(
+                        %error, capacity_bytes = capacity,
+                        "cannot report the OSD's new capacity to the metadata service; retrying"
+                    )
                 }
             }
         }

@@ -199,7 +199,7 @@ impl Network {
         let Some(open) = self.connections.get_mut(&token) else { return };
         self.unsent.extend((!open.connection.wants_write()).then_some(token));
         if open.connection.queue(&Message::from(reply)).is_err() {
-            tracing::warn!(conn = conn.0, "closing connection: client does not read its replies");
+            tracing::warn!(connection = conn.0, "closing connection: client does not read its replies");
             self.close(token);
             arrivals.push(Arrival::ClientGone(conn));
         }

@@ -60,7 +60,7 @@ impl Requests {
         if let Err(refusal) = &reply.result {
             tracing::debug!(%trace, %pg, ms, %refusal, "refused");
         } else if ms >= SLOW_MS {
-            tracing::warn!(%trace, %pg, ms, "slow request: this OSD took long to answer a client's I/O");
+            tracing::warn!(%trace, %pg, elapsed_ms = ms, "slow request: this OSD took long to answer a client's I/O");
         } else {
             tracing::debug!(%trace, %pg, ms, "done");
         }

@@ -503,18 +503,24 @@ fn room(usage: &Usage, before: Room) -> Room {
     usage.room(RESERVE.max(usage.capacity / RESERVE_PART).min(usage.capacity / 4), before)
 }
 
-fn log_space_level(room: Room, available: u64) {
+fn log_space_level(room: Room, available_bytes: u64) {
     match room {
-        Room::ForData => tracing::info!(available, "OSD has free space again: accepting writes"),
+        Room::ForData => tracing::info!(available_bytes, "OSD has free space again: accepting writes"),
         Room::ForZeros => {
-            tracing::warn!(available, "OSD full: writes and backfill refused; reads, deletes and discards still work");
+            tracing::warn!(
+                available_bytes,
+                "OSD full: writes and backfill refused; reads, deletes and discards still work"
+            );
         }
         Room::ForJoins => {
-            tracing::warn!(available, "OSD full: discards on clones and on volumes with snapshots are now refused too");
+            tracing::warn!(
+                available_bytes,
+                "OSD full: discards on clones and on volumes with snapshots are now refused too"
+            );
         }
         Room::None => {
             tracing::error!(
-                available,
+                available_bytes,
                 "OSD full: snapshot merging paused; volume deletion and discard still free space"
             );
         }
@@ -523,17 +529,17 @@ fn log_space_level(room: Room, available: u64) {
 
 fn log_scrub(outcome: &ScrubOutcome) {
     let ScrubOutcome { pg, deep, objects, blocks, repaired, damaged_count, .. } = outcome;
-    let found = outcome.found.values().sum::<u64>();
+    let bad_copies = outcome.found.values().sum::<u64>();
     if *damaged_count > 0 {
-        tracing::error!(%pg, deep, objects, blocks, found, repaired, damaged = damaged_count, "scrub found lost data");
+        tracing::error!(%pg, deep, objects, blocks, bad_copies, repaired, lost_blocks = damaged_count, "scrub found lost data");
         for block in &outcome.damaged {
             tracing::error!(
                 %pg, object = %block.object, offset = block.offset, damage = ?block.damage,
                 "data lost: block has no good copy on any OSD"
             );
         }
-    } else if found > 0 {
-        tracing::warn!(%pg, deep, objects, blocks, found, repaired, "scrub found bad copies");
+    } else if bad_copies > 0 {
+        tracing::warn!(%pg, deep, objects, blocks, bad_copies, repaired, "scrub found bad copies");
     } else {
         tracing::info!(%pg, deep, objects, blocks, "scrub finished");
     }

@@ -275,7 +275,7 @@ async fn register(
     let (osd, incarnation) = (OsdId(reply.id), Incarnation(reply.incarnation));
     let identity = Identity { cluster, osd_uuid: identity.osd_uuid, osd: Some(osd), incarnation };
     cairn_store::write_identity(disk, &mut opened.store, identity)?;
-    tracing::info!(%osd, %incarnation, replayed = opened.replayed, "OSD registered with the metadata service");
+    tracing::info!(%osd, %incarnation, replayed_log_records = opened.replayed, "OSD registered with the metadata service");
     Ok(Registered { opened, osd, incarnation, cluster, epoch: Epoch(reply.epoch) })
 }
 
@@ -296,7 +296,7 @@ async fn register_with_layers(
         return Ok(reply);
     }
     let parts = layers.len();
-    tracing::info!(parts, "reporting snapshot layers on the disk that the metadata service may not know");
+    tracing::info!(batches = parts, "reporting snapshot layers on the disk that the metadata service may not know");
     for (layers, named) in layers.into_iter().zip(1..) {
         let more_layers = named < parts;
         reply = client.register_osd(meta::RegisterOsdRequest { layers, more_layers, ..request.clone() }).await?;

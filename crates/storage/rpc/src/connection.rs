@@ -137,7 +137,7 @@ pub enum ConnectionError {
     #[error("{0}")]
     Incompatible(Mismatch),
     /// The received bytes are not a valid frame.
-    #[error("bad bytes on the connection: {0}")]
+    #[error("invalid data on the connection: {0}")]
     Wire(#[from] WireError),
     /// The stream failed.
     #[error("the connection failed: {0}")]

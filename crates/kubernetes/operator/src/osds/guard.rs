@@ -38,7 +38,7 @@ pub async fn run_guard(meta: &[String], address: SocketAddr, shutdown: Cancellat
             if ready.send_replace(now) != now {
                 tracing::info!(
                     ready = now,
-                    quorum = map.is_some(),
+                    metadata_quorum = map.is_some(),
                     "guard pod readiness changed; guard pods that are not ready block node drains"
                 );
             }

@@ -83,7 +83,12 @@ impl Daemon {
             }
             let why = running.last_error.as_deref().or(running.last_exit.as_deref()).unwrap_or("unknown");
             let pause = if upgraded { Duration::ZERO } else { delay };
-            tracing::warn!(role = self.name, why, pause_ms = pause.as_millis() as u64, "daemon exited; restarting it");
+            tracing::warn!(
+                role = self.name,
+                reason = why,
+                restart_delay_ms = pause.as_millis() as u64,
+                "daemon exited; restarting it"
+            );
             // An OSD's exit, seen by its parent, proves its incarnation dead.
             if let Some(address) = role.osd_address() {
                 self.stop.run_until_cancelled(self.exit_reporter.report_exit(address)).await;

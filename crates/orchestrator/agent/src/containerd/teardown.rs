@@ -58,7 +58,7 @@ pub fn sweep(settings: &Settings) -> Vec<String> {
         let _ = std::fs::remove_dir(dir);
     }
     for line in &left {
-        tracing::warn!(left = line, "cannot remove leftover of the container runtime");
+        tracing::warn!(leftover = line, "cannot remove leftover of the container runtime");
     }
     left
 }

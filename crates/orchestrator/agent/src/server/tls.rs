@@ -20,7 +20,7 @@ pub enum TlsError {
         reason: String,
     },
     /// Certificate and key, or the CA, do not make a server.
-    #[error("the agent's certificate, key and client CA do not form a valid TLS configuration: {0}")]
+    #[error("the node agent's certificate, key and client CA do not form a valid TLS configuration: {0}")]
     Setup(String),
 }
 

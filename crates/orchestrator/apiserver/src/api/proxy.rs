@@ -261,7 +261,7 @@ fn place(node: &Value) -> Result<Place, ApiError> {
     match (address, port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)) {
         (Some(address), Some(port)) => Ok(Place { node: name(node).to_owned(), address, port }),
         _ => Err(ApiError::Internal(format!(
-            "node {:?} has not reported its agent's address (status.addresses and status.daemonEndpoints)",
+            "node {:?} has not reported its node agent's address (status.addresses and status.daemonEndpoints)",
             name(node)
         ))),
     }

@@ -44,8 +44,9 @@ pub(crate) async fn reconcile(context: &Context, name: &str) -> ReconcileResult 
     if step.silence {
         let change = Patch::Strategic(json!({"status": {"conditions": [condition()]}}));
         nodes.patch_status(name, &PatchParams::default(), &change).await?;
-        let message =
-            format!("Node {name} status is now: NodeNotReady; its agent stopped renewing its lease, start it again");
+        let message = format!(
+            "Node {name} status is now: NodeNotReady; its node agent stopped renewing its lease, start it again"
+        );
         context.record_event(node.as_ref(), Severity::Warning, "NodeNotReady", &message).await;
     } else if let Some(taints) = step.taints {
         patch(&nodes, node.as_ref(), json!({"spec": {"taints": taints}})).await?;

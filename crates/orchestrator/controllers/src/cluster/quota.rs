@@ -127,7 +127,7 @@ async fn work(counter: Arc<Counter>, queue: Arc<Queue<Key>>) {
             Err(kube::Error::Api(status)) if status.code == 404 => Verdict::Settled,
             Err(kube::Error::Api(status)) if status.code == 409 => Verdict::After(Duration::from_millis(20)),
             Err(error) => {
-                tracing::info!(%error, ?key, "cannot recompute the usage of a ResourceQuota; retrying");
+                tracing::info!(%error, quota = ?key, "cannot recompute the usage of a ResourceQuota; retrying");
                 Verdict::Failed
             }
         };

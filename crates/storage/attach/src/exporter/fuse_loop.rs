@@ -130,18 +130,16 @@ impl FuseLoop {
         let names = self.names(spec.volume);
         let fetched = present(self.keeper.fetch(&names.kept))?.flatten();
         let (kept, descriptor) = fetched.ok_or_else(|| {
-            nothing("no keeper holds a descriptor of it, so the device was not held open during the restart".into())
+            nothing("no keeper daemon held the device open during the restart of the attach daemon".into())
         })?;
         let note = Note::decode(spec.volume, &kept)?.ok_or_else(|| {
-            nothing(
-                "the keeper's note is damaged (the description of the device that the keeper process stores)".into(),
-            )
+            nothing("the device's description in the keeper daemon (holds devices open) is damaged".into())
         })?;
         let device = note.loop_number.map(|number| LoopDevice { number });
-        let device = device.ok_or_else(|| nothing("its export was never finished".into()))?;
+        let device = device.ok_or_else(|| nothing("the setup of its device was never finished".into()))?;
         if *endpoint != Endpoint::Device(device.path()) || note.read_only != spec.read_only {
             return Err(nothing(format!(
-                "the keeper's note names {}, which does not match the export",
+                "the keeper daemon holds {} open for it, which does not match the recorded device",
                 device.path().display()
             )));
         }
@@ -209,7 +207,7 @@ impl Exporter for FuseLoop {
             Err(error) => {
                 session.end();
                 if let Err(error) = self.sweep(spec.volume).await {
-                    tracing::warn!(volume = %spec.volume, %error, "could not clean up a failed export");
+                    tracing::warn!(volume = %spec.volume, %error, "could not clean up after a failed device setup");
                 }
                 return Err(error);
             }
@@ -364,7 +362,7 @@ impl FuseLoopExport {
         if let Err(error) = blocking(move || Ok(present(keeper.release(&name))?)).await {
             tracing::warn!(
                 volume = %self.names.volume, %error,
-                "export removed, but the keeper process still holds its FUSE descriptor until the attach daemon's next start"
+                "device removed, but the keeper daemon holds its FUSE descriptor open until the attach daemon's next start"
             );
         }
     }
@@ -411,7 +409,7 @@ impl KernelDevice for FuseLoopExport {
         if !freed.await? {
             tracing::warn!(
                 device = %device.path().display(),
-                "export removed by force: FUSE connection aborted; the loop device is unbound at its last close"
+                "exported device removed by force: FUSE connection aborted; the loop device is unbound at its last close"
             );
         }
         Ok(())
@@ -461,7 +459,7 @@ impl Export for FuseLoopExport {
             if keeper.fetch(&kept.name)?.is_none_or(|(held, _)| held != kept) {
                 tracing::warn!(
                     name = kept.name,
-                    "the keeper process had lost this device's file descriptor; it holds it again, so the device \
+                    "the keeper daemon had lost this device's file descriptor; it holds it open again, so the device \
                      survives a restart of the attach daemon"
                 );
                 keeper.put(kept, descriptor)?;

@@ -211,7 +211,7 @@ pub trait Export: Send + Sync + 'static {
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     /// This machine does not support the exporter.
-    #[error("exporter {exporter} cannot work here: {reason}")]
+    #[error("block device exporter {exporter} cannot work here: {reason}")]
     Unavailable {
         /// The exporter's name.
         exporter: &'static str,
@@ -230,7 +230,7 @@ pub enum ExportError {
     #[error("{} cannot grow while it exists; detach the volume and attach it again", .0.display())]
     FixedSize(PathBuf),
     /// The predecessor's connection is gone.
-    #[error("cannot take over the export of {volume}: {reason}")]
+    #[error("cannot take over the exported device of {volume}: {reason}")]
     NothingToResume {
         /// The volume of the export.
         volume: VolumeId,
@@ -238,7 +238,7 @@ pub enum ExportError {
         reason: String,
     },
     /// The process that holds descriptors does not answer.
-    #[error("the keeper cannot be used to hold the device open across restarts: {}{}", .0, keeper_hint(.0))]
+    #[error("the keeper daemon, which holds devices open across restarts, cannot be used: {}{}", .0, keeper_hint(.0))]
     Keeper(#[from] KeeperError),
     /// A predecessor of another release left the device. It is intact, and is left to a build that can take it over.
     #[error(transparent)]

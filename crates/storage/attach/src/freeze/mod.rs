@@ -228,7 +228,7 @@ impl Worker {
     async fn progress(&mut self) -> io::Result<Progress> {
         let mut line = String::new();
         if self.0.read_line(&mut line).await? == 0 {
-            return Err(io::Error::other("the freeze worker exited; see the log of the keeper"));
+            return Err(io::Error::other("the freeze worker exited; see the log of `cairn keeper`, which starts it"));
         }
         Ok(serde_json::from_str(&line)?)
     }

@@ -328,7 +328,7 @@ impl Server {
                     self.fence();
                 } else {
                     tracing::error!(
-                        file = self.file, %error, ?work,
+                        file = self.file, %error, request = ?work,
                         "volume I/O request failed; the device returns an error to its user"
                     );
                 }

@@ -32,8 +32,9 @@ pub fn keeper_readiness(socket: &Path) -> Result<(), String> {
         sockets::numbers(socket).unwrap_or_default().into_iter().map(|number| sockets::numbered(socket, number));
     let mut keepers = numbered.chain([socket.to_owned()]).map(|path| KeeperClient::direct(&path));
     let own = keepers.find(|keeper| keeper.dial().is_ok_and(|peer| crate::process::is_peer_visible(&peer)));
-    let own = own.ok_or_else(|| format!("no keeper of this host or container listens on {}", socket.display()))?;
-    own.list().map(drop).map_err(|error| format!("the keeper does not answer yet: {error}"))
+    let own =
+        own.ok_or_else(|| format!("no keeper daemon of this host or container listens on {}", socket.display()))?;
+    own.list().map(drop).map_err(|error| format!("the keeper daemon does not answer yet: {error}"))
 }
 
 impl KeeperClient {

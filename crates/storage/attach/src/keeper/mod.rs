@@ -47,12 +47,13 @@ pub enum KeeperError {
         source: std::io::Error,
     },
     /// A packet is malformed, or is not a valid reply to the request.
-    #[error("a message to or from the keeper process is corrupt: {0}")]
+    #[error("a message to or from the keeper daemon (holds devices open) is corrupt: {0}")]
     Corrupt(&'static str),
     /// The other side speaks another version. Restarting the keeper alone would fail every device that it holds.
     #[error(
         "received a packet in version {found} of the keeper's protocol, and this build supports version {expected}; run \
-         `cairn attach` of the release that started the keeper, or detach every volume of this node and then restart both"
+         `cairn attach` of the release that started the keeper daemon (holds devices open), or detach every volume of this \
+         node and then restart both"
     )]
     Version {
         /// The peer's version.
@@ -61,16 +62,18 @@ pub enum KeeperError {
         expected: u16,
     },
     /// The keeper has [`MAX_ENTRIES`] descriptors.
-    #[error("the keeper holds {MAX_ENTRIES} descriptors already; unexport a volume first")]
+    #[error("the keeper daemon holds {MAX_ENTRIES} device descriptors open, which is its limit; detach a volume first")]
     Full,
     /// The keeper is of release 0.1.0, or cannot start a process.
-    #[error("cannot freeze or thaw a filesystem: the keeper is too old to start a freeze worker, or failed to")]
+    #[error(
+        "cannot freeze or thaw a filesystem: `cairn keeper` is too old to start the process that does it, or failed to"
+    )]
     NoWorker,
     /// The running keeper's descriptors could not be copied. It keeps them, and its socket.
-    #[error("cannot take over from the running keeper, which stays in charge: {0}")]
+    #[error("cannot take over from the running keeper daemon, which stays in charge and holds the devices open: {0}")]
     Takeover(Box<Self>),
     /// Name or metadata exceed their bounds.
-    #[error("cannot store a device's descriptor: its name or metadata exceed the keeper's length limit")]
+    #[error("the keeper daemon cannot hold a device open: the descriptor's name or metadata exceed the length limit")]
     TooLong,
     /// A system call failed.
     #[error("{step}: {source}")]

@@ -37,20 +37,20 @@ pub fn run_keeper(config: KeeperConfig) -> Result<(), KeeperError> {
     let mut entries = Entries::new();
     let (instance, listener) = Instance::take_over(&config.socket, &mut entries)?;
     tracing::info!(
-        socket = %config.socket.display(), taken_over = entries.len(),
-        "keeper ready: it holds volume devices open while the attach daemon restarts"
+        socket = %config.socket.display(), descriptors_taken_over = entries.len(),
+        "keeper daemon ready: it holds volume devices open while the attach daemon restarts"
     );
     serve_until(config.stop.as_ref(), &listener, &instance, &mut entries)?;
 
     tracing::info!(
         descriptors = entries.len(),
-        "keeper: asked to stop; it holds these device descriptors until it exits"
+        "keeper daemon was asked to stop; it holds the block devices open until it exits"
     );
     let (retired, retiring) = std::io::pipe().map_err(KeeperError::system("making a pipe"))?;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             if let Err(error) = instance.retire(config.handover_timeout) {
-                tracing::warn!(%error, "keeper: cannot give up the socket that it listens on; stopping anyway");
+                tracing::warn!(%error, "keeper daemon (holds devices open) cannot release its listening socket; stopping anyway");
             }
             drop(retiring);
         });
@@ -74,12 +74,12 @@ fn serve_until(
                 if let Err(error) = serve(&peer, instance, entries) {
                     tracing::warn!(
                         %error,
-                        "keeper: cannot answer a request from the attach daemon or another keeper; held devices stay open"
+                        "keeper daemon cannot answer a request; it still holds the block devices open"
                     );
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "keeper: cannot accept a connection on its socket; held devices stay open")
+                tracing::warn!(%error, "keeper daemon cannot accept a connection; it still holds the block devices open")
             }
         }
     }
@@ -110,7 +110,7 @@ fn serve(peer: &OwnedFd, instance: &Instance, entries: &mut Entries) -> Result<(
     let (reply, descriptor) = match Request::decode(&packet) {
         Ok(request) => answer(request, descriptor, instance, entries),
         Err(error) => {
-            tracing::warn!(%error, "keeper: refused a packet that it cannot decode; held devices stay open");
+            tracing::warn!(%error, "keeper daemon refused an invalid packet; it still holds the block devices open");
             (Reply::Refused, None)
         }
     };
@@ -137,7 +137,7 @@ fn answer<'a>(
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "keeper: cannot start a freeze worker, the process that freezes and thaws filesystems for snapshots"
+                    "keeper daemon (holds devices open) cannot start the process that freezes filesystems for snapshots"
                 );
                 (Reply::Refused, None)
             }

@@ -66,7 +66,7 @@ impl Instance {
                 (Err(error), _) => {
                     tracing::warn!(
                         %error,
-                        "keeper: an earlier keeper does not answer; device descriptors that only it holds are not taken over"
+                        "an earlier keeper daemon does not answer; devices that only it holds open are not taken over"
                     )
                 }
             }
@@ -82,7 +82,7 @@ impl Instance {
             if !error.is_not_running() {
                 tracing::warn!(
                     %error,
-                    "keeper: cannot update the backup copy of a device descriptor in the previous keeper process"
+                    "cannot update a device descriptor's backup copy in the previous keeper daemon (holds devices open)"
                 );
             }
         }
@@ -96,7 +96,7 @@ impl Instance {
             if began.elapsed() >= timeout {
                 tracing::warn!(
                     ?timeout,
-                    "keeper: no successor has started; exiting with descriptors, so devices \
+                    "keeper daemon is exiting without a successor; the block devices that it held open \
                      fail if the attach daemon also stops"
                 );
                 break;

@@ -70,7 +70,7 @@ async fn work(context: &Context, queue: &Queue<Key>) {
             Key::Content(name) => content::reconcile(context, name).await,
         };
         let verdict = result.unwrap_or_else(|error| {
-            tracing::info!(?key, %error, "volume group snapshot reconcile failed; retrying");
+            tracing::info!(object = ?key, %error, "volume group snapshot reconcile failed; retrying");
             if error.is_conflict() { Verdict::After(Duration::from_millis(20)) } else { Verdict::Failed }
         });
         queue.done(&key, verdict);
