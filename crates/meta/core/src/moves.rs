@@ -205,7 +205,7 @@ impl Machine {
             self.write_osd(ctx, next);
             self.place_pgs(ctx);
         } else if settled {
-            self.write_osd_quietly(ctx, next);
+            self.write_osd_in_same_epoch(ctx, next);
         }
         Ok(())
     }

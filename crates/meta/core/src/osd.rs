@@ -43,13 +43,13 @@ impl Machine {
             Some(id) => self.check_return(id, &request)?,
             None => self.check_new_osd(uuid, &request)?,
         }
-        if !self.record_layers(ctx, known, &request)? {
+        if !self.record_snapshot_layers(ctx, known, &request)? {
             return Ok(RegisterOsdReply { name_layers: true, ..RegisterOsdReply::default() });
         }
-        let taken_back = request.id.filter(|_| known.is_none() && self.is_after_backup(&request)).map(OsdId);
-        let id = known.or(taken_back).unwrap_or(OsdId(self.cluster.next_osd));
+        let readmitted = request.id.filter(|_| known.is_none() && self.is_newer_than_backup(&request)).map(OsdId);
+        let id = known.or(readmitted).unwrap_or(OsdId(self.cluster.next_osd));
         let before = self.map.osds.get(&id);
-        let dead_through = match taken_back {
+        let dead_through = match readmitted {
             Some(_) => Self::incarnation_floor(request.last_incarnation),
             None => before.map_or(Incarnation(0), |osd| osd.incarnation),
         };
@@ -71,15 +71,15 @@ impl Machine {
         let place = |osd: &Osd| (osd.location.clone(), osd.device_class.clone(), osd.placed, osd.weight);
         let moved = before.is_none_or(|old| place(old) != place(&osd));
         let incarnation = osd.incarnation;
-        if known.is_none() && taken_back.is_none() {
+        if known.is_none() && readmitted.is_none() {
             self.cluster.next_osd += 1;
         }
         let notes = self.notes.entry(id).or_default();
         let (confirmed, stands_for) = (notes.confirmed, notes.stands_for);
         *notes = OsdNotes { confirmed, stands_for, ..OsdNotes::default() };
         self.write_osd(ctx, osd);
-        self.record_pg_memories(ctx, id, &request.memories);
-        self.renew_pgs(ctx, id);
+        self.record_pg_configs_on_disk(ctx, id, &request.memories);
+        self.restart_pg_intervals(ctx, id);
         if moved {
             self.place_pgs(ctx);
         }
@@ -176,7 +176,7 @@ impl Machine {
         if request.id.is_none() && request.cluster.is_empty() && request.last_incarnation == 0 {
             return Ok(());
         }
-        if self.is_after_backup(request) && request.id.is_some_and(|id| !self.map.osds.contains_key(&OsdId(id))) {
+        if self.is_newer_than_backup(request) && request.id.is_some_and(|id| !self.map.osds.contains_key(&OsdId(id))) {
             return Ok(());
         }
         let claim = request.id.map_or("an OSD".to_owned(), |id| OsdId(id).to_string());
@@ -193,7 +193,7 @@ impl Machine {
         let notes = self.notes.entry(id).or_default();
         if notes.confirmed != osd.incarnation.0 {
             notes.confirmed = osd.incarnation.0;
-            self.write_osd_quietly(ctx, osd);
+            self.write_osd_in_same_epoch(ctx, osd);
         }
     }
 
@@ -230,12 +230,12 @@ impl Machine {
             (notes.down_since_s, notes.out_by_itself) = (0, false);
             let moved = osd.placed != before.placed;
             self.write_osd(ctx, osd);
-            self.revive_pgs(ctx, id);
+            self.elect_missing_primaries(ctx, id);
             if moved {
                 self.place_pgs(ctx);
             }
         } else if osd != before || slow {
-            self.write_osd_quietly(ctx, osd);
+            self.write_osd_in_same_epoch(ctx, osd);
         }
         true
     }
@@ -243,24 +243,24 @@ impl Machine {
     /// Whether enough peers currently report an OSD as silent: two, or the only one that shares a PG with it. Peers that
     /// share no PG do not count. Their former PGs dropped one of the two when they lost contact, and no third OSD has shown
     /// which of them is cut off.
-    fn is_accused(&self, id: OsdId, now_s: u64) -> bool {
+    fn is_reported_silent(&self, id: OsdId, now_s: u64) -> bool {
         let shares = |other: &OsdId| self.share_a_pg(id, *other);
-        let voices = self.accusers(id, now_s, REPORT_WINDOW_S).filter(shares).count();
-        voices >= self.reporters_needed(id)
+        let reporters = self.silence_reporters(id, now_s, REPORT_WINDOW_S).filter(shares).count();
+        reporters >= self.reporters_needed(id)
     }
 
     /// Whether enough peers did so recently. A down OSD stays down while this holds.
     fn is_suspect(&self, id: OsdId, now_s: u64) -> bool {
-        self.accusers(id, now_s, SUSPICION_S).count() >= self.reporters_needed(id)
+        self.silence_reporters(id, now_s, SUSPICION_S).count() >= self.reporters_needed(id)
     }
 
     /// Whether either OSD currently reports the other as silent.
     pub(crate) fn have_lost_each_other(&self, one: OsdId, other: OsdId, now_s: u64) -> bool {
-        let accuses = |by, of| self.accusers(of, now_s, REPORT_WINDOW_S).any(|accuser| accuser == by);
-        accuses(one, other) || accuses(other, one)
+        let reports = |by, of| self.silence_reporters(of, now_s, REPORT_WINDOW_S).any(|reporter| reporter == by);
+        reports(one, other) || reports(other, one)
     }
 
-    fn accusers(&self, id: OsdId, now_s: u64, within_s: u64) -> impl Iterator<Item = OsdId> + '_ {
+    fn silence_reporters(&self, id: OsdId, now_s: u64, within_s: u64) -> impl Iterator<Item = OsdId> + '_ {
         let suspicions = self.notes.get(&id).into_iter().flat_map(|notes| &notes.suspicions);
         suspicions.filter(move |s| s.at_s + within_s >= now_s).map(|s| OsdId(s.reporter))
     }
@@ -323,10 +323,10 @@ impl Machine {
         let notes = self.notes.entry(osd.id).or_default();
         notes.suspicions.retain(|s| s.reporter != reporter.0 && s.at_s + SUSPICION_S >= ctx.now_s);
         notes.suspicions.push(Suspicion { reporter: reporter.0, at_s: ctx.now_s });
-        if osd.up && self.is_accused(osd.id, ctx.now_s) {
+        if osd.up && self.is_reported_silent(osd.id, ctx.now_s) {
             self.declare_down(ctx, osd);
         } else {
-            self.write_osd_quietly(ctx, osd);
+            self.write_osd_in_same_epoch(ctx, osd);
         }
         Ok(())
     }

@@ -203,7 +203,7 @@ impl Machine {
     }
 
     /// Handles a new incarnation of an OSD: PGs that it led start a new interval, and PGs that waited for it get it as primary.
-    pub(crate) fn renew_pgs(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
+    pub(crate) fn restart_pg_intervals(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.isr.contains(&osd)) {
             if pg.primary.is_some_and(|primary| primary != osd) {
@@ -219,7 +219,7 @@ impl Machine {
     }
 
     /// Handles an OSD that is up again in the same incarnation: PGs without a primary may get one now.
-    pub(crate) fn revive_pgs(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
+    pub(crate) fn elect_missing_primaries(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.primary.is_none() && pg.isr.contains(&osd)) {
             let next = PgConfig { primary: elect(&self.map, pg, None), ..pg.clone() };

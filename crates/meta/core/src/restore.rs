@@ -159,7 +159,7 @@ impl Machine {
     }
 
     /// Whether a disk that the map does not know got its id after the backup. It is then readmitted under that id.
-    pub(crate) fn is_after_backup(&self, request: &RegisterOsdRequest) -> bool {
+    pub(crate) fn is_newer_than_backup(&self, request: &RegisterOsdRequest) -> bool {
         let from = self.cluster.osds_after_backup;
         let ours = request.cluster[..] == self.map.cluster.as_bytes()[..];
         from != 0 && ours && request.id.is_some_and(|id| (from..from.saturating_add(SMALL_COUNTER_JUMP)).contains(&id))
@@ -179,7 +179,7 @@ impl Machine {
     }
 
     /// Records the PG configurations that a registering OSD reports. After the last OSD, the PGs restart.
-    pub(crate) fn record_pg_memories(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId, memories: &[PgMemory]) {
+    pub(crate) fn record_pg_configs_on_disk(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId, memories: &[PgMemory]) {
         let Some(restoring) = self.cluster.restoring.as_mut() else { return };
         restoring.awaited.retain(|awaited| *awaited != osd.0);
         for memory in memories {
@@ -244,7 +244,7 @@ impl Machine {
         if self.cluster.restoring.is_some() {
             self.cluster.lost_with_state.push(osd.0);
         }
-        self.record_pg_memories(ctx, osd, &[]);
+        self.record_pg_configs_on_disk(ctx, osd, &[]);
     }
 
     fn restart_pgs(&mut self, ctx: &mut ApplyCtx<'_>) {

@@ -15,11 +15,11 @@ impl Machine {
 
     pub(crate) fn write_osd(&mut self, ctx: &mut ApplyCtx<'_>, osd: Osd) {
         ctx.touched.osds.insert(osd.id);
-        self.write_osd_quietly(ctx, osd);
+        self.write_osd_in_same_epoch(ctx, osd);
     }
 
     /// Writes an OSD without a new epoch, for changes that watchers do not need at once.
-    pub(crate) fn write_osd_quietly(&mut self, ctx: &mut ApplyCtx<'_>, osd: Osd) {
+    pub(crate) fn write_osd_in_same_epoch(&mut self, ctx: &mut ApplyCtx<'_>, osd: Osd) {
         let notes = self.notes.entry(osd.id).or_default();
         let record = OsdRecord {
             osd: Some((&osd).into()),

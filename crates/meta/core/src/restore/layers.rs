@@ -25,7 +25,7 @@ use crate::{keys, record, volume};
 
 impl Machine {
     /// Records the layers that a disk reports. `false`: more must follow before its OSD is registered.
-    pub(crate) fn record_layers(
+    pub(crate) fn record_snapshot_layers(
         &mut self,
         ctx: &mut ApplyCtx<'_>,
         known: Option<OsdId>,
@@ -44,7 +44,7 @@ impl Machine {
     fn is_first_since_restore(&self, known: Option<OsdId>, request: &RegisterOsdRequest) -> bool {
         match known {
             Some(id) => self.map.osds[&id].incarnation.0.saturating_sub(request.last_incarnation) > COUNTER_JUMP / 2,
-            None => self.is_after_backup(request),
+            None => self.is_newer_than_backup(request),
         }
     }
 
