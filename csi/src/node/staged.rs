@@ -142,7 +142,7 @@ impl Calls {
         }
         tracing::warn!(
             %error,
-            "volume handle is not confirmed as this cluster's; leaving the attached volume with the same number alone"
+            "not detaching a volume: the request's volume handle has its id, but may belong to another Cairn cluster"
         );
         Ok(None)
     }

@@ -3,6 +3,9 @@
 //! `up` and `dead_through` differ. `up` comes from failure detection and may be wrong; it decides which OSDs may be primaries
 //! and join PGs. `dead_through` is proven: the parent process saw the OSD exit, or its next incarnation registered. Only a
 //! dead incarnation's leases may be treated as ended.
+//!
+//! `placed` is what Ceph calls `in`: placement gives the OSD data. An OSD that stays down is taken out automatically
+//! (`out_by_itself`). One that replaced another `stands_for` it: placement hashes the old id, so that no other data moves.
 
 use cairn_proto::convert::uuid_from;
 use cairn_proto::meta::{
@@ -43,6 +46,8 @@ impl Machine {
             Some(id) => self.check_return(id, &request)?,
             None => self.check_new_osd(uuid, &request)?,
         }
+        // After a metadata restore, a disk may know snapshots and PG configurations that the backup lacks. The OSD must list
+        // its snapshot layers first, and `name_layers` asks it to. A disk that joined after the backup keeps its id.
         if !self.record_snapshot_layers(ctx, known, &request)? {
             return Ok(RegisterOsdReply { name_layers: true, ..RegisterOsdReply::default() });
         }
@@ -240,9 +245,8 @@ impl Machine {
         true
     }
 
-    /// Whether enough peers currently report an OSD as silent: two, or the only one that shares a PG with it. Peers that
-    /// share no PG do not count. Their former PGs dropped one of the two when they lost contact, and no third OSD has shown
-    /// which of them is cut off.
+    /// Whether enough peers currently report an OSD as silent: two, or the only one that shares a PG with it. A peer
+    /// that no longer shares a PG with it does not count: the fault may be that peer's, and it affects no I/O.
     fn is_reported_silent(&self, id: OsdId, now_s: u64) -> bool {
         let shares = |other: &OsdId| self.share_a_pg(id, *other);
         let reporters = self.silence_reporters(id, now_s, REPORT_WINDOW_S).filter(shares).count();

@@ -54,7 +54,8 @@ fn candidates(state: &dyn StateRead, name: &str, wanted: impl Fn(&Snapshot) -> b
     Ok(found)
 }
 
-/// Any snapshot that has the name. One whose name is unique in the cluster is as stored, because refusals are replayed.
+/// Any snapshot that has the name. If the name is unique in the cluster, the result has the volume's name from when the
+/// snapshot was taken: it appears in a refusal, whose text must stay the same when an old Raft log is replayed.
 pub(super) fn any(state: &dyn StateRead, name: &str) -> Result<Option<Snapshot>, Corrupt> {
     match in_cluster(state, name)? {
         Some(found) => Ok(Some(found)),

@@ -362,7 +362,7 @@ impl FuseLoopExport {
         if let Err(error) = blocking(move || Ok(present(keeper.release(&name))?)).await {
             tracing::warn!(
                 volume = %self.names.volume, %error,
-                "device removed, but the keeper daemon holds its FUSE descriptor open until the attach daemon's next start"
+                "cannot close the FUSE descriptor of a removed device; this is harmless, and the next restart closes it"
             );
         }
     }
