@@ -115,6 +115,8 @@ impl CsiError {
                 Code::ResourceExhausted => Code::OutOfRange,
                 // `Aborted` would mean that the same operation is in progress; here the caller should only retry.
                 Code::Aborted => Code::Unavailable,
+                // In CSI this code blames the request's secrets. Here it is the driver's certificate, which gets renewed.
+                Code::Unauthenticated => Code::Unavailable,
                 code => code,
             },
             Self::Unreadable(_) => Code::Internal,
@@ -141,5 +143,19 @@ impl From<HandleError> for CsiError {
 impl From<CsiError> for Status {
     fn from(error: CsiError) -> Self {
         Self::new(error.code(), error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_certificate_is_retried_and_a_missing_role_is_not_hidden() {
+        let code = |code| CsiError::from(MetaError::from(Status::new(code, ""))).code();
+        assert_eq!(
+            [Code::Unauthenticated, Code::PermissionDenied].map(code),
+            [Code::Unavailable, Code::PermissionDenied]
+        );
     }
 }

@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use cairn_meta_client::{MetaClient, MetaError};
+use cairn_meta_client::{Credentials, MetaClient, MetaError};
 use cairn_proto::csi::controller_server::ControllerServer;
 use cairn_proto::csi::group_controller_server::GroupControllerServer;
 use cairn_proto::csi::identity_server::IdentityServer;
@@ -75,6 +76,8 @@ pub struct Config {
     pub trim_interval: std::time::Duration,
     /// The key file or mounted Secret for encrypted volumes whose calls have no secrets. It is read on each use.
     pub key_file: Option<PathBuf>,
+    /// Credentials of the node service, if they are not those of the process. Only a node may read its volumes' snapshots.
+    pub node_credentials: Option<Arc<Credentials>>,
 }
 
 /// Why the driver ended.
@@ -188,6 +191,10 @@ fn services(config: &Config) -> Result<(Router, Option<ControllerService>, Optio
             .add_service(ControllerServer::new(controller))
             .add_service(SnapshotMetadataServer::new(SnapshotMetadataService::new(meta.clone())));
     }
+    let meta = match config.node_credentials.clone().filter(|_| meta.is_some()) {
+        Some(credentials) => Some(MetaClient::with_credentials(&config.meta, Some(credentials))?),
+        None => meta,
+    };
     let service = || NodeService::new(config.node.clone(), config.attach.clone(), meta, keys);
     let node = (config.mode != Mode::Controller).then(service);
     if let Some(node) = node.clone() {

@@ -85,18 +85,6 @@ spec:
       app.kubernetes.io/part-of: cairn
       app.kubernetes.io/component: meta
 ---
-# OSDs and attach daemons read their node's zone and rack from its labels, once, before they start.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: cairn-locate
-  namespace: cairn
-  labels:
-    app.kubernetes.io/part-of: cairn
-    app.kubernetes.io/instance: cairn
-    app.kubernetes.io/version: "0.1.0"
-    app.kubernetes.io/managed-by: Helm
----
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -131,6 +119,63 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
 ---
+# The metadata members keep the storage CA in the Secret cairn-ca, and its roots in the ConfigMap cairn-roots. Both outlive
+# `helm uninstall`. Other pods get their role from the name of their ServiceAccount (docs/operating/security-kubernetes.md).
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cairn-meta
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cairn-osd
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cairn-attach
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cairn-csi-node
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cairn-guard
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+---
 # The pods that the operator starts on single nodes. This ConfigMap owns them and the budget `cairn-osd`.
 apiVersion: v1
 kind: ConfigMap
@@ -143,7 +188,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
 data:
-  guard.json: '{"metadata":{"annotations":{"cluster-autoscaler.kubernetes.io/safe-to-evict":"true"},"labels":{"app.kubernetes.io/component":"guard","app.kubernetes.io/part-of":"cairn"}},"spec":{"automountServiceAccountToken":false,"containers":[{"args":["osd-guard","--meta=$(CAIRN_META)","--health=0.0.0.0:9808"],"env":[{"name":"CAIRN_META","value":"cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"}],"image":"cairn.local/cairn:0.1.0","imagePullPolicy":"IfNotPresent","name":"guard","readinessProbe":{"failureThreshold":1,"httpGet":{"path":"/readyz","port":9808},"periodSeconds":3,"timeoutSeconds":5},"resources":{"requests":{"cpu":"1m","memory":"16Mi"}},"securityContext":{"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true,"seccompProfile":{"type":"RuntimeDefault"}}}],"enableServiceLinks":false,"priorityClassName":"system-node-critical","securityContext":{"runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532},"tolerations":[{"effect":"NoExecute","operator":"Exists"}]}}'
+  guard.json: '{"metadata":{"annotations":{"cluster-autoscaler.kubernetes.io/safe-to-evict":"true"},"labels":{"app.kubernetes.io/component":"guard","app.kubernetes.io/part-of":"cairn"}},"spec":{"automountServiceAccountToken":false,"containers":[{"args":["osd-guard","--meta=$(CAIRN_META)","--health=0.0.0.0:9808"],"env":[{"name":"CAIRN_META","value":"cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"},{"name":"CAIRN_CREDENTIALS","value":"/dev/shm/credentials"},{"name":"CAIRN_ENROL_TOKEN","value":"/enrol/token"},{"name":"CAIRN_ENROL_ROOTS","value":"/enrol/ca.pem"}],"image":"cairn.local/cairn:0.1.0","imagePullPolicy":"IfNotPresent","name":"guard","readinessProbe":{"failureThreshold":1,"httpGet":{"path":"/readyz","port":9808},"periodSeconds":3,"timeoutSeconds":5},"resources":{"requests":{"cpu":"1m","memory":"16Mi"}},"securityContext":{"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true,"seccompProfile":{"type":"RuntimeDefault"}},"volumeMounts":[{"mountPath":"/enrol","name":"enrol","readOnly":true}]}],"enableServiceLinks":false,"priorityClassName":"system-node-critical","securityContext":{"runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532},"serviceAccountName":"cairn-guard","tolerations":[{"effect":"NoExecute","operator":"Exists"}],"volumes":[{"name":"enrol","projected":{"sources":[{"serviceAccountToken":{"audience":"enrol.cairn.dev","expirationSeconds":3600,"path":"token"}},{"configMap":{"name":"cairn-roots","optional":true}}]}}]}}'
   scan.json: '{"metadata":{"labels":{"app.kubernetes.io/component":"scan","app.kubernetes.io/part-of":"cairn"}},"spec":{"automountServiceAccountToken":false,"containers":[{"args":["meta-scan","/data","--into=/dev/termination-log"],"image":"cairn.local/cairn:0.1.0","imagePullPolicy":"IfNotPresent","name":"scan","resources":{"requests":{"cpu":"1m","memory":"16Mi"}},"securityContext":{"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true,"seccompProfile":{"type":"RuntimeDefault"}},"volumeMounts":[{"mountPath":"/data","name":"data","readOnly":true}]}],"enableServiceLinks":false,"priorityClassName":"system-cluster-critical","restartPolicy":"Never","securityContext":{"seLinuxOptions":{"type":"spc_t"}},"tolerations":[{"operator":"Exists"}],"volumes":[{"hostPath":{"path":"/var/lib/cairn/meta","type":"DirectoryOrCreate"},"name":"data"}]}}'
 ---
 # The Job below creates the ConfigMap cairn-cluster once the cluster has bootstrapped. While it exists, no metadata
@@ -201,6 +246,7 @@ parameters:
   pool: "default"
   csi.storage.k8s.io/fstype: ext4
 ---
+# OSDs and attach daemons read their node's zone and rack from its labels, once, before they start.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -287,6 +333,18 @@ rules:
   - {apiGroups: [storage.k8s.io], resources: [volumeattributesclasses], verbs: [get, list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: cairn-token-review
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: cairn-locate
@@ -297,7 +355,8 @@ metadata:
     app.kubernetes.io/managed-by: Helm
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cairn-locate}
 subjects:
-  - {kind: ServiceAccount, name: cairn-locate, namespace: cairn}
+  - {kind: ServiceAccount, name: cairn-osd, namespace: cairn}
+  - {kind: ServiceAccount, name: cairn-attach, namespace: cairn}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -350,6 +409,19 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cairn-csi-resizer}
 subjects:
   - {kind: ServiceAccount, name: cairn-csi-controller, namespace: cairn}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: cairn-token-review
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cairn-token-review}
+subjects:
+  - {kind: ServiceAccount, name: cairn-meta, namespace: cairn}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -429,6 +501,37 @@ rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, update, delete]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: cairn-meta
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: [cairn-ca], verbs: [get, update]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-roots], verbs: [get, update]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-cluster], verbs: [get]}
+  # RBAC cannot limit creation to one name.
+  - {apiGroups: [""], resources: [secrets, configmaps], verbs: [create]}
+---
+# A starting pod reads the roots from the API server: the kubelet may need a minute to mount a ConfigMap that is new.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: cairn-roots
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-roots, cairn-cluster], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: cairn-maintenance
@@ -497,6 +600,39 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: cairn-csi-controller}
 subjects:
   - {kind: ServiceAccount, name: cairn-csi-controller, namespace: cairn}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: cairn-meta
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: cairn-meta}
+subjects:
+  - {kind: ServiceAccount, name: cairn-meta, namespace: cairn}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: cairn-roots
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: cairn-roots}
+subjects:
+  - {kind: ServiceAccount, name: cairn-osd, namespace: cairn}
+  - {kind: ServiceAccount, name: cairn-attach, namespace: cairn}
+  - {kind: ServiceAccount, name: cairn-csi-node, namespace: cairn}
+  - {kind: ServiceAccount, name: cairn-csi-controller, namespace: cairn}
+  - {kind: ServiceAccount, name: cairn-csi-snapshotter, namespace: cairn}
+  - {kind: ServiceAccount, name: cairn-pool, namespace: cairn}
 ---
 # A fixed address for the metadata service. The members' own names resolve to pod addresses, and DNS caches keep those for up
 # to 30 s after a pod was replaced. A client that fails to reach a member by name tries this address next.
@@ -628,7 +764,7 @@ spec:
         app.kubernetes.io/component: attach
     spec:
       enableServiceLinks: false
-      serviceAccountName: cairn-locate
+      serviceAccountName: cairn-attach
       initContainers:
         - name: locate
           image: cairn.local/cairn:0.1.0
@@ -644,6 +780,29 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           volumeMounts:
             - {name: place, mountPath: /place}
+        - name: enrol
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [pod-identity, enrol, "$(NODE_NAME)"]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_META
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+            seLinuxOptions: {type: "spc_t"}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+            - {name: credentials, mountPath: /credentials}
       priorityClassName: system-node-critical
       tolerations:
         - operator: Exists
@@ -673,6 +832,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.hostIPs}}
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           # Ready once it serves this node's volumes and can make block devices; the pod's events say why it is not. The
           # status socket is in the container's own filesystem, so the old pod cannot answer for the new one.
           startupProbe:
@@ -686,6 +848,8 @@ spec:
           resources:
             requests: {cpu: 100m, memory: 128Mi}
           volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+            - {name: credentials, mountPath: /credentials}
             - {name: place, mountPath: /place, readOnly: true}
             # The host's /dev: loop devices that are created later appear only there.
             - {name: dev, mountPath: /dev}
@@ -694,6 +858,15 @@ spec:
             # Before Linux 6.4 the nbd driver answers only in the host's network namespace.
             - {name: proc, mountPath: /host/proc, readOnly: true}
       volumes:
+        - name: enrol
+          projected:
+            sources:
+              # The API server accepts this token for nothing but a TokenReview.
+              - serviceAccountToken: {path: token, audience: enrol.cairn.dev, expirationSeconds: 3600}
+              # The first metadata member creates it.
+              - configMap: {name: cairn-roots, optional: true}
+        - name: credentials
+          hostPath: {path: /var/lib/cairn/credentials/node, type: DirectoryOrCreate}
         - {name: place, emptyDir: {}}
         - name: dev
           hostPath: {path: /dev, type: Directory}
@@ -732,10 +905,37 @@ spec:
         app.kubernetes.io/component: csi-node
     spec:
       enableServiceLinks: false
-      automountServiceAccountToken: false
+      # The account may only read two of Cairn's ConfigMaps. Its token is also for the login to Vault.
+      serviceAccountName: cairn-csi-node
+      # The API server copies each of these fields into the other. A rollback to a chart without the account must remove both.
+      serviceAccount: cairn-csi-node
       priorityClassName: system-node-critical
       tolerations:
         - operator: Exists
+      initContainers:
+        - name: enrol
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [pod-identity, enrol, "$(NODE_NAME)"]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_META
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+            seLinuxOptions: {type: "spc_t"}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+            - {name: credentials, mountPath: /credentials}
       containers:
         - name: csi
           image: cairn.local/cairn:0.1.0
@@ -758,6 +958,9 @@ spec:
               value: "24h"
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: healthz, containerPort: 9808}
           readinessProbe:
@@ -774,10 +977,21 @@ spec:
           resources:
             requests: {cpu: 10m, memory: 64Mi}
           volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+            - {name: credentials, mountPath: /credentials}
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
       volumes:
+        - name: enrol
+          projected:
+            sources:
+              # The API server accepts this token for nothing but a TokenReview.
+              - serviceAccountToken: {path: token, audience: enrol.cairn.dev, expirationSeconds: 3600}
+              # The first metadata member creates it.
+              - configMap: {name: cairn-roots, optional: true}
+        - name: credentials
+          hostPath: {path: /var/lib/cairn/credentials/node, type: DirectoryOrCreate}
         - name: kubelet
           hostPath: {path: /var/lib/kubelet, type: Directory}
         - name: dev
@@ -815,7 +1029,7 @@ spec:
         app.kubernetes.io/component: osd-default
     spec:
       enableServiceLinks: false
-      serviceAccountName: cairn-locate
+      serviceAccountName: cairn-osd
       initContainers:
         - name: locate
           image: cairn.local/cairn:0.1.0
@@ -831,6 +1045,29 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           volumeMounts:
             - {name: place, mountPath: /place}
+        - name: enrol
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [pod-identity, enrol, "$(NODE_NAME)"]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_META
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+            seLinuxOptions: {type: "spc_t"}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+            - {name: credentials, mountPath: /credentials}
       priorityClassName: system-node-critical
       securityContext:
         seLinuxOptions: {type: "spc_t"}
@@ -848,6 +1085,7 @@ spec:
             - --host=$(NODE_NAME)
             - --zone=@/place/zone
             - --rack=@/place/rack
+            # For a cluster whose security is not enforced.
             - --insecure-listen
             - --metrics=127.0.0.1:7490
           env:
@@ -860,6 +1098,9 @@ spec:
               value: tcp:[$(POD_IP)]:7410
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: osd-0, containerPort: 7410}
           startupProbe:
@@ -879,6 +1120,8 @@ spec:
             capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
             seccompProfile: {"type":"RuntimeDefault"}
           volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+            - {name: credentials, mountPath: /credentials}
             - {name: place, mountPath: /place, readOnly: true}
             # The files, and the record of which disk belongs to which container.
             - {name: data, mountPath: /data}
@@ -895,6 +1138,7 @@ spec:
             - --host=$(NODE_NAME)
             - --zone=@/place/zone
             - --rack=@/place/rack
+            # For a cluster whose security is not enforced.
             - --insecure-listen
             - --metrics=127.0.0.1:7491
           env:
@@ -907,6 +1151,9 @@ spec:
               value: tcp:[$(POD_IP)]:7411
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: osd-1, containerPort: 7411}
           startupProbe:
@@ -926,6 +1173,8 @@ spec:
             capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
             seccompProfile: {"type":"RuntimeDefault"}
           volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+            - {name: credentials, mountPath: /credentials}
             - {name: place, mountPath: /place, readOnly: true}
             # The files, and the record of which disk belongs to which container.
             - {name: data, mountPath: /data}
@@ -942,6 +1191,7 @@ spec:
             - --host=$(NODE_NAME)
             - --zone=@/place/zone
             - --rack=@/place/rack
+            # For a cluster whose security is not enforced.
             - --insecure-listen
             - --metrics=127.0.0.1:7492
           env:
@@ -954,6 +1204,9 @@ spec:
               value: tcp:[$(POD_IP)]:7412
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: osd-2, containerPort: 7412}
           startupProbe:
@@ -973,10 +1226,21 @@ spec:
             capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
             seccompProfile: {"type":"RuntimeDefault"}
           volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+            - {name: credentials, mountPath: /credentials}
             - {name: place, mountPath: /place, readOnly: true}
             # The files, and the record of which disk belongs to which container.
             - {name: data, mountPath: /data}
       volumes:
+        - name: enrol
+          projected:
+            sources:
+              # The API server accepts this token for nothing but a TokenReview.
+              - serviceAccountToken: {path: token, audience: enrol.cairn.dev, expirationSeconds: 3600}
+              # The first metadata member creates it.
+              - configMap: {name: cairn-roots, optional: true}
+        - name: credentials
+          hostPath: {path: /var/lib/cairn/credentials/osd, type: DirectoryOrCreate}
         - {name: place, emptyDir: {}}
         - name: data
           hostPath: {path: /var/lib/cairn/osd, type: DirectoryOrCreate}
@@ -1029,6 +1293,36 @@ spec:
             matchLabels:
               app.kubernetes.io/part-of: cairn
               app.kubernetes.io/component: csi-controller
+      initContainers:
+        - name: enrol
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [pod-identity, enrol, "$(NODE_NAME)"]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_META
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+      volumes:
+        - name: enrol
+          projected:
+            sources:
+              # The API server accepts this token for nothing but a TokenReview.
+              - serviceAccountToken: {path: token, audience: enrol.cairn.dev, expirationSeconds: 3600}
+              # The first metadata member creates it.
+              - configMap: {name: cairn-roots, optional: true}
       containers:
         - name: csi
           image: cairn.local/cairn:0.1.0
@@ -1040,9 +1334,14 @@ spec:
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
             - --metrics=127.0.0.1:7490
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
           env:
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: healthz, containerPort: 9808}
           readinessProbe:
@@ -1162,6 +1461,15 @@ spec:
             matchLabels:
               app.kubernetes.io/part-of: cairn
               app.kubernetes.io/component: operator
+      volumes:
+        - name: enrol
+          projected:
+            sources:
+              # The API server accepts this token for nothing but a TokenReview.
+              - serviceAccountToken: {path: token, audience: enrol.cairn.dev, expirationSeconds: 3600}
+              # The first metadata member creates it.
+              - configMap: {name: cairn-roots, optional: true}
+      # No init container waits for a certificate: the metadata members cannot start before the operator.
       containers:
         - name: operator
           image: cairn.local/cairn:0.1.0
@@ -1180,6 +1488,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
           ports:
             - {name: healthz, containerPort: 9808}
           readinessProbe:
@@ -1227,7 +1540,9 @@ spec:
         app.kubernetes.io/component: meta
     spec:
       enableServiceLinks: false
-      automountServiceAccountToken: false
+      serviceAccountName: cairn-meta
+      # The API server copies each of these fields into the other. A rollback to a chart without the account must remove both.
+      serviceAccount: cairn-meta
       priorityClassName: system-cluster-critical
       securityContext:
         seLinuxOptions: {type: "spc_t"}
@@ -1248,6 +1563,26 @@ spec:
             matchLabels:
               app.kubernetes.io/part-of: cairn
               app.kubernetes.io/component: meta
+      initContainers:
+        # Creates or reads the storage CA, and signs this member's certificates with it.
+        - name: enrol
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [pod-identity, member, --dir=/data/$(POD_NAME)]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: CAIRN_POD_CREDENTIALS, value: /data/credentials/$(POD_NAME)}
+            - {name: CAIRN_POD_SECURITY, value: "enforced"}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: data, mountPath: /data}
       containers:
         - name: meta
           image: cairn.local/cairn:0.1.0
@@ -1260,11 +1595,17 @@ spec:
             - --listen=0.0.0.0:7400
             - --advertise=$(POD_NAME).cairn-meta:7400
             - --peers=cairn-meta-0.cairn-meta:7400
+            - --credentials=$(CAIRN_POD_CREDENTIALS)/meta
+            # For a cluster whose security is not enforced. No value tells that: an upgraded cluster keeps its mode.
             - --insecure-listen
             - --metrics=127.0.0.1:7490
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: CAIRN_POD_CREDENTIALS, value: /data/credentials/$(POD_NAME)}
+            - {name: CAIRN_POD_SECURITY, value: "enforced"}
+            # For the probe and for `kubectl exec`.
+            - {name: CAIRN_CREDENTIALS, value: $(CAIRN_POD_CREDENTIALS)/admin}
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           ports:
@@ -1304,7 +1645,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: cairn-pool-49d44a85
+  name: cairn-pool-0fd98481
   namespace: cairn
   labels:
     app.kubernetes.io/part-of: cairn
@@ -1332,8 +1673,36 @@ spec:
       volumes:
         - name: files
           configMap: {name: cairn-pool}
+        - name: enrol
+          projected:
+            sources:
+              # The API server accepts this token for nothing but a TokenReview.
+              - serviceAccountToken: {path: token, audience: enrol.cairn.dev, expirationSeconds: 3600}
+              # The first metadata member creates it.
+              - configMap: {name: cairn-roots, optional: true}
       # Before there is a pool, so that no cluster without the mark has data.
       initContainers:
+        - name: enrol
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [pod-identity, enrol, "$(NODE_NAME)", --confirm]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_META
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
         - name: begun
           image: cairn.local/cairn:0.1.0
           imagePullPolicy: IfNotPresent
@@ -1341,6 +1710,7 @@ spec:
           env:
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -1355,6 +1725,7 @@ spec:
           env:
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -1372,6 +1743,7 @@ spec:
           env:
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

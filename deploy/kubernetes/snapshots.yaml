@@ -111,6 +111,36 @@ spec:
             matchLabels:
               app.kubernetes.io/part-of: cairn
               app.kubernetes.io/component: csi-snapshotter
+      initContainers:
+        - name: enrol
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [pod-identity, enrol, "$(NODE_NAME)"]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_META
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-1.cairn-meta:7400,cairn-meta-2.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
+      volumes:
+        - name: enrol
+          projected:
+            sources:
+              # The API server accepts this token for nothing but a TokenReview.
+              - serviceAccountToken: {path: token, audience: enrol.cairn.dev, expirationSeconds: 3600}
+              # The first metadata member creates it.
+              - configMap: {name: cairn-roots, optional: true}
       containers:
         - name: csi
           image: cairn.local/cairn:0.1.0
@@ -122,9 +152,14 @@ spec:
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
             - --metrics=127.0.0.1:7490
+          volumeMounts:
+            - {name: enrol, mountPath: /enrol, readOnly: true}
           env:
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-1.cairn-meta:7400,cairn-meta-2.cairn-meta:7400,cairn-meta-clients:7400"
+            - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
+            - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
+            - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: healthz, containerPort: 9808}
           readinessProbe:

@@ -22,6 +22,7 @@ pub struct Cluster {
     osds: Option<u32>,
     osd_size: &'static str,
     external_csi: bool,
+    plaintext: bool,
     gone: bool,
 }
 
@@ -34,6 +35,8 @@ pub struct UpOptions {
     pub storage_only: bool,
     /// The CSI driver is left to sidecars.
     pub external_csi: bool,
+    /// Start with `--security off`.
+    pub plaintext: bool,
     /// Use only `cairn`, even if kubectl is installed.
     pub without_kubectl: bool,
     /// Number of metadata members; `None` for the default.
@@ -61,10 +64,20 @@ impl Cluster {
             PathBuf::from(format!("{}/cairn-{}-{number}", options.place.unwrap_or("/var/tmp"), std::process::id()));
         let kubectl = std::env::var_os("KUBECTL").map(PathBuf::from).or_else(|| shell::find_program("kubectl"));
         let kubectl = kubectl.filter(|_| !options.without_kubectl);
-        let UpOptions { keep, members, osds, external_csi, .. } = options;
+        let UpOptions { keep, members, osds, external_csi, plaintext, .. } = options;
         let osd_size = options.osd_size.unwrap_or("4Gi");
-        let cluster =
-            Self { binary: binary()?, dir, kubectl, keep, members, osds, osd_size, external_csi, gone: false };
+        let cluster = Self {
+            binary: binary()?,
+            dir,
+            kubectl,
+            keep,
+            members,
+            osds,
+            osd_size,
+            external_csi,
+            plaintext,
+            gone: false,
+        };
         cluster.start(options.storage_only)?;
         Ok(cluster)
     }
@@ -88,6 +101,7 @@ impl Cluster {
             command.arg("--storage-only");
         }
         command.args(self.external_csi.then_some("--external-csi"));
+        command.args(self.plaintext.then_some("--security=off"));
         if let Some(members) = self.members {
             command.args(["--members", &members.to_string()]);
         }
@@ -101,6 +115,12 @@ impl Cluster {
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// The credential directory of a role, such as `admin`.
+    #[must_use]
+    pub fn credentials(&self, role: &str) -> PathBuf {
+        self.dir.join("pki/storage").join(role)
     }
 
     /// Which program applies manifests here.

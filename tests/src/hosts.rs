@@ -22,6 +22,8 @@ pub struct Hosts {
     network: Network,
     names: Vec<String>,
     mounts: Vec<PathBuf>,
+    /// Whether `init` and `join` need `--insecure-listen`.
+    plaintext: bool,
     gone: bool,
 }
 
@@ -53,11 +55,11 @@ impl Hosts {
         let names = (b'a'..).take(count).map(|letter| char::from(letter).to_string()).collect();
         let (binary, network) = (crate::binary()?, Network::of(count)?);
         std::fs::create_dir_all(&root).with_context(|| format!("cannot make {}", root.display()))?;
-        Ok(Self { root, binary, network, names, mounts: Vec::new(), gone: false })
+        Ok(Self { root, binary, network, names, mounts: Vec::new(), plaintext: false, gone: false })
     }
 
     /// A formed cluster: the first `members` hosts are metadata members and carry an OSD each, the others attach only.
-    /// One pool, `default`, of three copies on different hosts.
+    /// One pool, `default`, of three copies on different hosts; with one member, of one copy.
     ///
     /// # Errors
     /// When a command fails or the cluster does not become healthy.
@@ -70,17 +72,26 @@ impl Hosts {
     /// # Errors
     /// As [`Self::form`].
     pub fn form_with(count: usize, members: usize, flags: &[&str]) -> Result<Self> {
-        Self::formed(Self::bare(count)?, members, flags)
+        Self::formed(Self::bare(count)?, count, members, flags)
     }
 
-    /// As [`Self::form`], with another build than the one under test.
+    /// As [`Self::form`], but only the first `joined` hosts join.
+    ///
+    /// # Errors
+    /// As [`Self::form`].
+    pub fn form_first(count: usize, joined: usize, members: usize) -> Result<Self> {
+        Self::formed(Self::bare(count)?, joined, members, &[])
+    }
+
+    /// As [`Self::form`], with an earlier build, which has no mutual TLS.
     ///
     /// # Errors
     /// As [`Self::form`].
     pub fn form_on(binary: &Path, count: usize, members: usize) -> Result<Self> {
         let mut hosts = Self::bare(count)?;
         hosts.use_binary(binary);
-        Self::formed(hosts, members, &[])
+        hosts.plaintext = true;
+        Self::formed(hosts, count, members, &[])
     }
 
     /// Sets the binary of later commands. Running daemons keep theirs.
@@ -88,8 +99,8 @@ impl Hosts {
         binary.clone_into(&mut self.binary);
     }
 
-    fn formed(mut hosts: Self, members: usize, flags: &[&str]) -> Result<Self> {
-        let count = hosts.names.len();
+    fn formed(mut hosts: Self, count: usize, members: usize, flags: &[&str]) -> Result<Self> {
+        hosts.plaintext |= flags.windows(2).any(|pair| pair == ["--security", "off"]);
         hosts.init_with(members, flags)?;
         let token = hosts.token()?;
         for host in 1..count {
@@ -98,7 +109,11 @@ impl Hosts {
         for host in 0..members {
             hosts.create_osd(host)?;
         }
-        shell::run(&mut hosts.cairn(0, &["pool", "create", "default", "--pg-count", "16"]))?;
+        shell::run(
+            hosts
+                .cairn(0, &["pool", "create", "default", "--pg-count", "16"])
+                .args((members == 1).then_some("--size=1")),
+        )?;
         hosts.healthy(0, 60)?;
         Ok(hosts)
     }
@@ -114,8 +129,8 @@ impl Hosts {
     fn init_with(&self, members: usize, flags: &[&str]) -> Result<()> {
         let all: Vec<String> = (0..members).map(|host| address(host).to_string()).collect();
         let (own, all) = (address(0).to_string(), all.join(","));
-        let args = ["init", "--node", "a", "--address", &own, "--members", &all, "--insecure-listen"];
-        quietly(self.cairn(0, &args).args(flags))
+        let args = ["init", "--node", "a", "--address", &own, "--members", &all];
+        quietly(self.cairn(0, &args).args(flags).args(self.plaintext.then_some("--insecure-listen")))
     }
 
     /// `cairn token create` on the first host.
@@ -131,7 +146,8 @@ impl Hosts {
     /// # Errors
     /// When it fails.
     pub fn join(&self, host: usize, token: &str) -> Result<()> {
-        quietly(&mut self.cairn(host, &["join", token, "--node", &self.names[host], "--insecure-listen"]))
+        let mut join = self.cairn(host, &["join", token, "--node", &self.names[host]]);
+        quietly(join.args(self.plaintext.then_some("--insecure-listen")))
     }
 
     /// Runs `cairn osd create` on a host, with a file outside its directory. The second host's file is on a small filesystem
@@ -176,6 +192,12 @@ impl Hosts {
     #[must_use]
     pub fn dir(&self, host: usize) -> PathBuf {
         self.root.join(&self.names[host])
+    }
+
+    /// The credential directory of a role on a host, such as `admin`.
+    #[must_use]
+    pub fn credentials(&self, host: usize, role: &str) -> PathBuf {
+        self.dir(host).join("pki/storage").join(role)
     }
 
     /// The parent of all hosts' directories.

@@ -21,6 +21,7 @@ mod netns;
 mod rng;
 mod runs;
 mod shell;
+mod tap;
 mod target;
 
 pub use binary::{binary, choose_binary, chosen_binary};
@@ -34,4 +35,5 @@ pub use netns::{Cut, Network, address};
 pub use rng::Rng;
 pub use runs::{quantile, write_runs};
 pub use shell::{capture, cargo, device_len, find_program, in_checkout, output, root, run, sha256, until, wait_for};
+pub use tap::Tap;
 pub use target::{Verdict, against_target};

@@ -74,6 +74,10 @@ impl Network {
         self.switch.enter(program)
     }
 
+    pub(crate) fn switch_namespace(&self) -> PathBuf {
+        format!("/proc/{}/ns/net", self.switch.pid()).into()
+    }
+
     /// Plugs a host's cable into the switch, or pulls it out.
     ///
     /// # Errors

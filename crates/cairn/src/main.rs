@@ -13,11 +13,13 @@ mod locate;
 mod manual;
 mod output;
 mod plugin;
+mod pod_identity;
 mod ready;
 #[cfg(test)]
 mod reference;
 mod replace_classes;
 mod roles;
+mod security;
 mod size;
 mod start;
 mod systemd;
@@ -165,6 +167,20 @@ enum Verb {
         #[command(flatten)]
         target: Target,
     },
+    /// Manage TLS certificates, revocations and the storage CA, and read the audit log.
+    Security {
+        #[command(subcommand)]
+        verb: security::SecurityVerb,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Manage tenants: teams that see and manage only their own volumes, within their pools and quota.
+    Tenant {
+        #[command(subcommand)]
+        verb: admin::TenantVerb,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Manage OSDs. Without a subcommand, run an OSD daemon.
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Osd {
@@ -172,6 +188,8 @@ enum Verb {
         verb: Option<OsdVerb>,
         #[command(flatten)]
         role: Option<roles::OsdDaemon>,
+        #[command(flatten)]
+        credentials: roles::CredentialArgs,
     },
     /// Manage metadata members. Without a subcommand, run a metadata member.
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -180,6 +198,8 @@ enum Verb {
         verb: Option<MetaVerb>,
         #[command(flatten)]
         role: Option<roles::MetaDaemon>,
+        #[command(flatten)]
+        credentials: roles::CredentialArgs,
     },
     /// Check whether a daemon is ready, for use as a startup probe.
     Ready {
@@ -188,6 +208,12 @@ enum Verb {
     },
     /// Write a Kubernetes node's zone and rack labels to files.
     Locate(locate::Locate),
+    /// Create the credentials of the chart's pods.
+    #[command(hide = true)]
+    PodIdentity {
+        #[command(subcommand)]
+        verb: pod_identity::PodIdentity,
+    },
     /// The chart's hook: deletes its classes whose immutable fields change, so that Helm can create them again.
     #[command(hide = true)]
     ReplaceClasses(replace_classes::ReplaceClasses),
@@ -227,14 +253,15 @@ fn main() -> ExitCode {
 fn run(verb: Verb) -> Outcome {
     match verb {
         Verb::Role(role) => roles::run(role),
-        Verb::Osd { verb: None, role: Some(role) } => roles::run_osd(role),
-        Verb::Meta { verb: None, role: Some(role) } => roles::run_meta(role),
+        Verb::Osd { verb: None, role: Some(role), credentials } => roles::run_osd(role, credentials),
+        Verb::Meta { verb: None, role: Some(role), credentials } => roles::run_meta(role, credentials),
         Verb::Supervise(options) => {
             roles::log_to_stderr();
             roles::runtime(2)?.block_on(up::supervise(options))
         }
         other => {
             sigpipe::reset();
+            pod_identity::loan::receive()?;
             plugin::stop_with_plugin();
             let target = storage_target(&other).cloned();
             // The first process of a container gets only the signals that it handles.
@@ -263,13 +290,14 @@ async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Resu
     }
 }
 
-/// The cluster options of a volume or snapshot command.
+/// The cluster options of a command that names volumes or snapshots.
 fn storage_target(verb: &Verb) -> Option<&Target> {
     match verb {
         Verb::Volume { target, .. }
         | Verb::Snapshot { target, .. }
         | Verb::SnapshotGroup { target, .. }
         | Verb::VolumeGroup { target, .. }
+        | Verb::Tenant { target, .. }
         | Verb::Trash { target, .. } => Some(target),
         _ => None,
     }
@@ -301,9 +329,12 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Bench(options) => admin::bench(options).await,
         Verb::Gc(options) => admin::gc(options).await,
         Verb::Node { verb, target } => admin::node(verb, &target).await,
+        Verb::Security { verb, target } => security::run(verb, &target).await,
+        Verb::Tenant { verb, target } => admin::tenant(verb, &target).await,
         Verb::Osd { verb: Some(verb), .. } => admin::osd(verb).await,
         Verb::Meta { verb: Some(verb), .. } => admin::meta(verb).await,
         Verb::Locate(flags) => locate::run(flags).await,
+        Verb::PodIdentity { verb } => pod_identity::run(verb).await,
         Verb::Disk(options) => disk::run(options),
         Verb::KubectlPlugin(options) => plugin::install(&options),
         Verb::Ready { daemon } => ready::run(daemon).await,
@@ -343,14 +374,14 @@ mod tests {
     fn an_osd_runs_where_no_verb_is_named() {
         let line = "cairn osd --device /d --meta h:1,h:2 --listen unix:/s --host n";
         let cli = Cli::try_parse_from(line.split(' ')).unwrap();
-        assert!(matches!(cli.verb, Verb::Osd { verb: None, role: Some(_) }));
+        assert!(matches!(cli.verb, Verb::Osd { verb: None, role: Some(_), .. }));
     }
 
     #[test]
     fn a_metadata_member_runs_where_no_verb_is_named() {
         let line = "cairn meta --dir d --listen h:1 --join h:2,h:3";
         let cli = Cli::try_parse_from(line.split(' ')).unwrap();
-        assert!(matches!(cli.verb, Verb::Meta { verb: None, role: Some(_) }));
+        assert!(matches!(cli.verb, Verb::Meta { verb: None, role: Some(_), .. }));
         let cli = Cli::try_parse_from(["cairn", "meta", "replace", "2", "h:4", "--dry-run"]).unwrap();
         assert!(matches!(cli.verb, Verb::Meta { verb: Some(MetaVerb::Replace { id: 2, dry_run: true, .. }), .. }));
     }

@@ -1,9 +1,11 @@
 //! The daemons' command lines: turns flags into each library's configuration, and runs it on a runtime.
 
 mod candidate;
+mod credentials;
 mod maintenance;
 mod operator;
 mod orchestrator;
+mod serve;
 mod slot;
 
 use std::net::IpAddr;
@@ -13,14 +15,16 @@ use cairn_proto::meta::{AnnounceRequest, DaemonKind};
 use cairn_types::map::Location;
 use cairn_types::{ClusterVersion, NodeName};
 use clap::{Args, Subcommand, ValueEnum};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use crate::failure::{Code, Failure, Outcome};
 use crate::locate::place;
 use crate::size;
+pub(crate) use credentials::CredentialArgs;
 use orchestrator::{Agent, Apiserver, Controllers, Relay, Scheduler, agent, apiserver, controllers, relay, scheduler};
+use serve::Daemon;
+pub(crate) use serve::stop_on_signals;
 
 /// The daemons. `up` starts them; they can also be started one by one, for example under systemd.
 #[derive(Subcommand)]
@@ -54,19 +58,21 @@ pub(crate) enum Role {
     MetaScan(maintenance::MetaScan),
 }
 
-/// The metrics endpoint of a daemon.
-#[derive(Args)]
-pub(crate) struct MetricsArgs {
-    /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
+/// The flags that all daemons have.
+#[derive(Args, Clone)]
+pub(crate) struct CommonArgs {
+    /// Serve Prometheus metrics on ADDRESS:PORT or unix:/path. Off by default. An address other than loopback needs TLS.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
+    #[command(flatten)]
+    credentials: CredentialArgs,
 }
 
 /// Run an OSD.
 #[derive(Args)]
 pub(crate) struct OsdDaemon {
-    /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
-    // `MetricsArgs` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
+    /// Serve Prometheus metrics on ADDRESS:PORT or unix:/path. Off by default. An address other than loopback needs TLS.
+    // `CommonArgs` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
     /// Block device or file. A file that does not exist is created.
@@ -105,7 +111,7 @@ pub(crate) struct OsdDaemon {
     /// Device class, such as ssd, hdd or nvme.
     #[arg(long, default_value = "ssd")]
     device_class: String,
-    /// Allow a non-loopback address. Traffic is not authenticated or encrypted: anyone who reaches it has full access.
+    /// Allow a non-loopback address without TLS: anyone who reaches it has full access. Not needed once security is enforced.
     #[arg(long)]
     insecure_listen: bool,
     /// Tests only: a file that lists disk faults to inject.
@@ -116,8 +122,8 @@ pub(crate) struct OsdDaemon {
 /// Run a metadata member.
 #[derive(Args)]
 pub(crate) struct MetaDaemon {
-    /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
-    // `MetricsArgs` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
+    /// Serve Prometheus metrics on ADDRESS:PORT or unix:/path. Off by default. An address other than loopback needs TLS.
+    // `CommonArgs` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
     /// This member's id in --members. Otherwise the cluster assigns one.
@@ -145,7 +151,7 @@ pub(crate) struct MetaDaemon {
     /// With --join or --peers: the address at which other members reach this one, if it differs from --listen.
     #[arg(long, requires = "others", default_value = "")]
     advertise: String,
-    /// Allow a non-loopback address. Traffic is not authenticated or encrypted: anyone who reaches it has full access.
+    /// Allow a non-loopback address without TLS: anyone who reaches it has full access. Not needed once security is enforced.
     #[arg(long)]
     insecure_listen: bool,
 }
@@ -154,7 +160,7 @@ pub(crate) struct MetaDaemon {
 #[derive(Args)]
 pub(crate) struct Keeper {
     #[command(flatten)]
-    page: MetricsArgs,
+    common: CommonArgs,
     /// Unix socket to listen on. If a keeper listens there already, this one takes over from it.
     #[arg(long)]
     socket: PathBuf,
@@ -167,7 +173,7 @@ pub(crate) struct Keeper {
 #[derive(Args)]
 pub(crate) struct Attach {
     #[command(flatten)]
-    page: MetricsArgs,
+    common: CommonArgs,
     /// This node's name.
     #[arg(long)]
     node: String,
@@ -208,7 +214,7 @@ pub(crate) struct Attach {
 #[derive(Args)]
 pub(crate) struct Csi {
     #[command(flatten)]
-    page: MetricsArgs,
+    common: CommonArgs,
     /// Unix socket to listen on.
     #[arg(long)]
     endpoint: PathBuf,
@@ -237,6 +243,10 @@ pub(crate) struct Csi {
     /// Key file, or mounted Secret, for encrypted volumes whose StorageClass names no Secret. It is read on each use.
     #[arg(long, env = "CAIRN_KEY_FILE", value_name = "PATH")]
     key_file: Option<PathBuf>,
+    /// With --mode both: the credential directory of the attach daemon, for the node service. It needs the role `node` to
+    /// undo a failed filesystem repair.
+    #[arg(long, env = "CAIRN_NODE_CREDENTIALS", value_name = "DIR")]
+    node_credentials: Option<PathBuf>,
 }
 
 fn trim_interval(text: &str) -> Result<u64, String> {
@@ -301,93 +311,47 @@ pub(crate) fn run(role: Role) -> Outcome {
         Role::FreezeWorker => {
             cairn_attach::run_freeze_worker().map_err(Failure::while_("freezing a filesystem failed"))
         }
-        Role::Attach(flags) => serve(2, "attach", flags.page.metrics.clone(), |stop| attach(flags, stop)),
+        Role::Attach(flags) => {
+            Daemon::new("attach", &flags.common).client_of(&flags.meta).serve(2, |stop| attach(flags, stop))
+        }
         Role::Csi(flags) => {
-            flags.check().and_then(|()| serve(1, "csi", flags.page.metrics.clone(), |stop| csi(flags, stop)))
+            flags.check()?;
+            Daemon::new("csi", &flags.common).client_of(&flags.meta).serve(1, |stop| csi(flags, stop))
         }
-        Role::Operator(flags) => serve(1, "operator", flags.page.metrics.clone(), |stop| operator::run(flags, stop)),
-        Role::OsdGuard(flags) => serve(1, "osd-guard", None, |stop| maintenance::guard(flags, stop)),
+        Role::Operator(flags) => {
+            Daemon::new("operator", &flags.common).client_of(&flags.meta).serve(1, |stop| operator::run(flags, stop))
+        }
+        Role::OsdGuard(flags) => {
+            let common = CommonArgs { metrics: None, credentials: flags.credentials.clone() };
+            Daemon::new("osd-guard", &common).client_of(&flags.meta).serve(1, |stop| maintenance::guard(flags, stop))
+        }
         Role::MetaScan(flags) => maintenance::scan(&flags),
-        Role::Apiserver(flags) => serve(2, "apiserver", flags.page.metrics.clone(), |stop| apiserver(flags, stop)),
-        Role::Controllers(flags) => {
-            serve(1, "controllers", flags.page.metrics.clone(), |stop| controllers(flags, stop))
+        Role::Apiserver(flags) => {
+            Daemon::new("apiserver", &flags.common).renewing_at(&flags.etcd).serve(2, |stop| apiserver(flags, stop))
         }
-        Role::Scheduler(flags) => serve(1, "scheduler", flags.page.metrics.clone(), |stop| scheduler(flags, stop)),
-        Role::Relay(flags) => serve(1, "relay", flags.page.metrics.clone(), |stop| relay(flags, stop)),
-        Role::Agent(flags) => serve(2, "agent", flags.page.metrics.clone(), |stop| agent(flags, stop)),
+        Role::Controllers(flags) => Daemon::new("controllers", &flags.common).serve(1, |stop| controllers(flags, stop)),
+        Role::Scheduler(flags) => Daemon::new("scheduler", &flags.common).serve(1, |stop| scheduler(flags, stop)),
+        Role::Relay(flags) => Daemon::new("relay", &flags.common).serve(1, |stop| relay(flags, stop)),
+        Role::Agent(flags) => Daemon::new("agent", &flags.common).serve(2, |stop| agent(flags, stop)),
     }
 }
 
 /// Runs a metadata member.
-pub(crate) fn run_meta(flags: MetaDaemon) -> Outcome {
+pub(crate) fn run_meta(flags: MetaDaemon, credentials: CredentialArgs) -> Outcome {
     log_to_stderr();
     // The driver has its own thread. Without a spare core, a second thread for the gRPC services only adds handoffs.
     let spare = std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 2);
-    serve(if spare { 2 } else { 1 }, "meta", flags.metrics.clone(), |stop| meta(flags, stop))
+    let daemon = Daemon::new("meta", &CommonArgs { metrics: flags.metrics.clone(), credentials });
+    daemon
+        .reading_map_at(std::slice::from_ref(&flags.listen))
+        .serve(if spare { 2 } else { 1 }, |stop| meta(flags, stop))
 }
 
 /// Runs an OSD.
-pub(crate) fn run_osd(flags: OsdDaemon) -> Outcome {
+pub(crate) fn run_osd(flags: OsdDaemon, credentials: CredentialArgs) -> Outcome {
     log_to_stderr();
-    serve(1, "osd", flags.metrics.clone(), |stop| osd(flags, stop))
-}
-
-/// Runs a daemon on its runtime. SIGTERM and SIGINT cancel its token.
-fn serve<F: Future<Output = Result<(), E>>, E: std::fmt::Display>(
-    threads: usize,
-    name: &'static str,
-    page: Option<cairn_metrics::Listen>,
-    role: impl FnOnce(CancellationToken) -> F,
-) -> Outcome {
-    allow_open_files();
-    let runtime = runtime(threads)?;
-    let outcome = runtime.block_on(async {
-        let stop = CancellationToken::new();
-        if let Some(listen) = page {
-            let metrics = cairn_metrics::Metrics::new(name);
-            cairn_metrics::install(&metrics);
-            let served = metrics.serve(listen, stop.clone());
-            // The daemon keeps running if its metrics endpoint fails.
-            tokio::spawn(async move {
-                if let Err(error) = served.await {
-                    tracing::error!("the metrics endpoint failed; the daemon keeps running: {error}");
-                }
-            });
-        }
-        let signals = stop_on_signals(stop.clone()).map_err(|error| error.to_string())?;
-        let outcome = role(stop.clone()).await.map_err(|error| error.to_string());
-        stop.cancel();
-        signals.abort();
-        outcome
-    });
-    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-    outcome.map_err(|error| {
-        tracing::error!(daemon = name, "daemon is exiting after a fatal error: {error}");
-        Failure::new(Code::Failed, error)
-    })
-}
-
-/// Raises the open file limit to the hard limit. An attached volume has a socket to every OSD that it uses, and an OSD has
-/// one to each client. The usual limit of 1024 exists for programs that use select(2).
-fn allow_open_files() {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        tracing::warn!(%error, "cannot raise the limit of open files; this daemon may run out of connections");
-    }
-}
-
-pub(crate) fn stop_on_signals(stop: CancellationToken) -> std::io::Result<tokio::task::JoinHandle<()>> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    Ok(tokio::spawn(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        tracing::info!("received stop signal; shutting down");
-        stop.cancel();
-    }))
+    let daemon = Daemon::new("osd", &CommonArgs { metrics: flags.metrics.clone(), credentials });
+    daemon.client_of(&flags.meta).serve(1, |stop| osd(flags, stop))
 }
 
 /// Tells the members which build this daemon runs, until the process ends.
@@ -408,7 +372,9 @@ async fn meta(flags: MetaDaemon, stop: CancellationToken) -> Result<(), cairn_me
     config.insecure_listen = flags.insecure_listen;
     (config.join, config.replace, config.advertise) = (flags.join, flags.replace, flags.advertise);
     config.peers = flags.peers;
+    config.credentials = cairn_identity::installed();
     config.build = env!("CAIRN_VERSION").to_owned();
+    crate::pod_identity::serve_pods(&mut config).await;
     cairn_meta::run(config, stop).await
 }
 
@@ -438,12 +404,14 @@ async fn osd(flags: OsdDaemon, stop: CancellationToken) -> Outcome {
 /// Runs on one thread. Metrics get a second one, so that the keeper never waits for a scrape.
 fn keeper(flags: Keeper) -> Outcome {
     let stop = cairn_attach::process::stop_signals().map_err(Failure::while_("cannot handle signals"))?;
-    if let Some(listen) = flags.page.metrics {
+    let access = Daemon::new("keeper", &flags.common).install_credentials()?;
+    if let Some(listen) = flags.common.metrics {
         std::thread::spawn(move || {
             let page = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let served = page.map_err(|error| error.to_string()).and_then(|page| {
                 let metrics = cairn_metrics::Metrics::new("keeper");
-                page.block_on(metrics.serve(listen, CancellationToken::new())).map_err(|error| error.to_string())
+                page.block_on(metrics.serve(listen, access, CancellationToken::new()))
+                    .map_err(|error| error.to_string())
             });
             if let Err(error) = served {
                 tracing::error!("the metrics endpoint failed; the daemon keeps running: {error}");
@@ -474,7 +442,12 @@ async fn attach(flags: Attach, stop: CancellationToken) -> Result<(), cairn_atta
 
 async fn csi(flags: Csi, stop: CancellationToken) -> Result<(), cairn_csi::Error> {
     announce(&flags.meta, DaemonKind::Csi, &flags.node, "");
+    let node_credentials = flags.node_credentials.as_deref().map(cairn_identity::Credentials::unloaded);
+    if let Some(credentials) = node_credentials.clone().filter(|_| !flags.meta.is_empty()) {
+        tokio::spawn(cairn_meta_client::renewal::keep_renewed(flags.meta.clone(), credentials, None));
+    }
     let config = cairn_csi::Config {
+        node_credentials,
         endpoint: flags.endpoint,
         node: flags.node,
         meta: flags.meta,
@@ -503,14 +476,7 @@ pub(crate) fn member(text: &str) -> Result<(u64, String), String> {
 mod tests {
     use clap::Parser;
 
-    use super::{Attach, Csi, Resource, allow_open_files, getrlimit};
-
-    #[test]
-    fn a_daemon_may_open_as_many_files_as_the_machine_lets_it() {
-        allow_open_files();
-        let limit = getrlimit(Resource::Nofile);
-        assert_eq!(limit.current, limit.maximum);
-    }
+    use super::{Attach, Csi};
 
     #[derive(Parser)]
     struct Driver {

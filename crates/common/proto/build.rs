@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 
 /// Packages whose messages may carry secrets.
-const SENSITIVE_PACKAGES: [&str; 6] =
-    ["csi.v1", "reclaimspace", "fence", "volumegroup", "encryptionkeyrotation", "cairn.attach.v1"];
+const SENSITIVE_PACKAGES: [&str; 7] =
+    ["csi.v1", "reclaimspace", "fence", "volumegroup", "encryptionkeyrotation", "cairn.attach.v1", "cairn.meta.v1"];
 /// Names of the fields that hold them.
-const SECRET_FIELDS: [&str; 3] = ["secrets", "data_key", "data_keys"];
+const SECRET_FIELDS: [&str; 5] = ["secrets", "data_key", "data_keys", "private_key", "token"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");

@@ -148,9 +148,14 @@ seLinux:
   # each node.
   type: spc_t
 
+# See docs/operating/security-kubernetes.md.
+security:
+  # Of a new cluster. enforced: mutual TLS and roles on every connection. "off": plaintext, and full access for all who
+  # reach a port. An existing cluster keeps its mode; `kubectl cairn security` changes it.
+  mode: enforced
+
 networkPolicy:
-  # Traffic between the daemons is not encrypted or authenticated, so admit only Cairn's own pods. This works only if
-  # the network plugin enforces NetworkPolicies.
+  # Admit only Cairn's own pods to Cairn's ports. This works only if the network plugin enforces NetworkPolicies.
   enabled: true
 
 # For plain manifests, which have no `--create-namespace`.

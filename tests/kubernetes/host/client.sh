@@ -15,7 +15,10 @@ if [ "$name" = cairn ]; then
         mv "$cluster/members.$$" "$cluster/members"
     fi
     CAIRN_META=$(cat "$cluster/members")
-    export CAIRN_META
+    # A member's admin credential, from its node's disk, so that no node has to run. Release 0.1.0 has none.
+    newest=$(ls -t "$cluster"/node-*/lib/cairn/meta/credentials/*/admin/cert.pem 2> /dev/null | head -n 1)
+    CAIRN_CREDENTIALS=${newest%/cert.pem}
+    export CAIRN_META CAIRN_CREDENTIALS
     # For its resolv.conf.
     mounts=--mount
 fi

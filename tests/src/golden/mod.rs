@@ -1,8 +1,8 @@
 //! Golden clusters: small clusters that an earlier build wrote, and that every later build must open.
 //!
 //! `tests/golden/vN/` holds those of cluster version N. Each is an archive, and a JSON file with its expected contents.
-//! An archive has two folders: `cluster/` is the cluster's directory without logs, keys and runtime state, and `files/`
-//! holds a metadata backup and two diff files.
+//! An archive has two folders: `cluster/` is the cluster's directory without logs, runtime state and the orchestrator's
+//! keys, and `files/` holds a metadata backup and two diff files.
 
 mod check;
 mod site;

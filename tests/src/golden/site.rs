@@ -78,7 +78,11 @@ impl Site {
         command.arg(&self.binary).args(args).current_dir(&self.root).process_group(0);
         command.env("CAIRN_DIR", self.dir()).env("KUBECONFIG", self.dir().join("kubeconfig"));
         command.env("CAIRN_KEY_FILE", self.root.join(KEY_FILE));
-        command.env_remove("CAIRN_META").env_remove("HTTPS_PROXY").env_remove("https_proxy");
+        command
+            .env_remove("CAIRN_CREDENTIALS")
+            .env_remove("CAIRN_META")
+            .env_remove("HTTPS_PROXY")
+            .env_remove("https_proxy");
         command
     }
 

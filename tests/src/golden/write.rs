@@ -358,9 +358,9 @@ fn pack(site: &Site, archive: &Path) -> Result<u64> {
         "--numeric-owner",
         "--one-file-system",
     ]);
-    tar.args(
-        ["log", "run", "pki", "kubeconfig", "containerd", "agent"].map(|name| format!("--exclude=cluster/{name}")),
-    );
+    // The storage credentials stay. They have expired in a later test, as those of a cluster that was off for months.
+    let left_out = ["log", "run", "pki/*.*", "kubeconfig", "containerd", "agent"];
+    tar.arg("--no-wildcards-match-slash").args(left_out.map(|name| format!("--exclude=cluster/{name}")));
     tar.args(["--exclude=LOG", "--exclude=LOG.old.*", "--use-compress-program=gzip -9n", "-cf"]).arg(archive);
     capture(tar.arg("-C").arg(site.root()).args(["cluster", "files"]))?;
     Ok(std::fs::metadata(archive)?.len())

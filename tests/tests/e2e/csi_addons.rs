@@ -92,6 +92,7 @@ fn online(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()>
         access_type: Some(AccessType::Mount(MountVolume { fs_type: "ext4".into(), ..MountVolume::default() })),
         access_mode: Some(AccessMode { mode: Mode::SingleNodeWriter.into() }),
     };
+    driver::publish(runtime, channel, &volume_id, capability.clone())?;
     let stage = csi::NodeStageVolumeRequest {
         volume_id: volume_id.clone(),
         staging_target_path: staging_target_path.clone(),

@@ -72,6 +72,7 @@ impl Driver {
 
     fn stage(&self, volume: &str, keys: Pairs) -> Result<(), Status> {
         std::fs::create_dir_all(&self.point)?;
+        driver::publish(&self.runtime, &self.channel, volume, capability())?;
         let request = csi::NodeStageVolumeRequest {
             volume_id: volume.to_owned(),
             staging_target_path: self.point.display().to_string(),

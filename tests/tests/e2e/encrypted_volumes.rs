@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use cairn_client::{Holding, Options, Volume};
-use cairn_meta_client::MetaClient;
+use cairn_meta_client::{Credentials, MetaClient};
 use cairn_proto::meta;
 use cairn_tests::{Cluster, UpOptions, capture, output, until};
 use serde_json::Value;
@@ -85,7 +85,8 @@ fn read_without_keys(site: &Site, snapshot: &str) -> Result<String> {
     let members = site.json("meta ls")?;
     let address = members[0]["address"].as_str().context("no member")?;
     tokio::runtime::Runtime::new()?.block_on(async {
-        let client = MetaClient::new(&[address])?;
+        let client =
+            MetaClient::with_credentials(&[address], Some(Credentials::open(&site.cluster.credentials("admin"))?))?;
         let snapshot = Some(meta::SnapshotRef { by: Some(meta::snapshot_ref::By::Name(snapshot.into())) });
         let holding = Holding::of_snapshot(&client.get_snapshot(meta::GetSnapshotRequest { snapshot }).await?)?;
         let read = Volume::open(&holding, client.watch_map(), None, Options::default()).read_at(0, 4096).await;

@@ -1,5 +1,7 @@
 //! Forms multi-host clusters with the administrator's commands. Each host has its own network namespace.
 
+mod secure;
+
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -52,30 +54,30 @@ fn three_hosts_become_one_cluster_and_survive_the_loss_of_one() -> Result<()> {
 fn what_cannot_be_joined_is_refused_in_words() -> Result<()> {
     let mut hosts = Hosts::bare(3)?;
     let own = address(0).to_string();
-    refused(hosts.cairn(0, &["init", "--address", &own]), 1, "--insecure-listen")?;
-    refused(hosts.cairn(0, &["init", "--address", "10.98.0.99", "--insecure-listen"]), 1, "no interface of this host")?;
+    refused(hosts.cairn(0, &["init", "--address", &own, "--security=off"]), 1, "--insecure-listen")?;
+    refused(hosts.cairn(0, &["init", "--address", "10.98.0.99"]), 1, "no interface of this host")?;
     let two = format!("{own},10.98.0.2");
-    refused(hosts.cairn(0, &["init", "--address", &own, "--members", &two, "--insecure-listen"]), 1, "1, 3 or 5")?;
+    refused(hosts.cairn(0, &["init", "--address", &own, "--members", &two]), 1, "1, 3 or 5")?;
     refused(hosts.cairn(0, &["token", "create"]), 4, "no cluster")?;
     hosts.init(1)?;
-    refused(hosts.cairn(0, &["init", "--address", &own, "--insecure-listen"]), 1, "belongs to a cluster already")?;
+    refused(hosts.cairn(0, &["init", "--address", &own]), 1, "belongs to a cluster already")?;
 
     let token = hosts.token()?;
     let join = |host: usize, token: &str, more: &[&str]| hosts.cairn(host, &[&["join", token][..], more].concat());
-    refused(join(1, "hello", &["--insecure-listen"]), 1, "no join token")?;
-    refused(join(1, &token[..token.len() - 3], &["--insecure-listen"]), 1, "damaged")?;
-    refused(join(1, &token, &[]), 1, "--insecure-listen")?;
-    refused(join(1, &token, &["--insecure-listen", "--node", "a"]), 1, "choose another name with --node")?;
+    refused(join(1, "hello", &[]), 1, "no join token")?;
+    refused(join(1, &token[..token.len() - 3], &[]), 1, "damaged")?;
+    refused(join(1, &token, &["--node", "a"]), 1, "choose another name with --node")?;
     hosts.join(1, &token)?;
-    refused(join(1, &token, &["--insecure-listen", "--node", "b"]), 1, "belongs to a cluster already")?;
+    refused(join(1, &token, &["--node", "b"]), 1, "belongs to a cluster already")?;
     refused(hosts.cairn(1, &["token", "create"]), 1, "on the first host")?;
 
     // The error says if the first host is unreachable, or now belongs to another cluster.
     run(&mut hosts.cairn(0, &["down"]))?;
-    refused(join(2, &token, &["--insecure-listen"]), 1, "does not answer on 10.98.0.1:7401")?;
+    refused(join(2, &token, &[]), 1, "does not answer on 10.98.0.1:7401")?;
     run(&mut hosts.cairn(0, &["reset", "--yes"]))?;
-    hosts.init(1)?;
-    refused(join(2, &token, &["--insecure-listen"]), 1, "not the cluster this token was made for")?;
+    capture(&mut hosts.cairn(0, &["init", "--node", "a", "--address", &own, "--security=off", "--insecure-listen"]))?;
+    refused(join(2, &token, &[]), 1, "not the cluster this token was made for")?;
+    refused(join(2, &hosts.token()?, &[]), 1, "--insecure-listen")?;
 
     let create = |path: &str, more: &[&str]| hosts.cairn(0, &[&["osd", "create", path][..], more].concat());
     let file = hosts.root().join("disk").display().to_string();
@@ -95,7 +97,7 @@ fn a_metadata_host_that_was_reset_takes_its_place_again() -> Result<()> {
     let mut hosts = Hosts::form(3, 3)?;
     let token = hosts.token()?;
     run(&mut hosts.cairn(2, &["reset", "--yes"]))?;
-    let said = capture(&mut hosts.cairn(2, &["join", &token, "--node", "c", "--insecure-listen"]))?;
+    let said = capture(&mut hosts.cairn(2, &["join", &token, "--node", "c"]))?;
     assert!(said.contains("cairn meta replace 3"), "{said}");
     run(&mut hosts.cairn(2, &["meta", "replace", "3"]))?;
     until("three members", 30, || {

@@ -41,6 +41,7 @@ mod rot;
 mod scheduling;
 mod scrub;
 mod sectors;
+mod security;
 mod services;
 mod snapshot_metadata;
 mod snapshots;

@@ -17,7 +17,9 @@ get) echo "$PODS" ;;
 port-forward) echo "Forwarding from $MEMBER -> 7400"; exec sleep 600 ;;
 exec)
     while [ "$1" != -- ]; do shift; done; shift
-    cd pod; export CAIRN_META=$MEMBER
+    cd pod; export CAIRN_META=$MEMBER CAIRN_POD_CREDENTIALS=$PKI CAIRN_CREDENTIALS=$PKI/admin
+    # Only the plugin's own credential lets a command in the attach pod do more than read.
+    [ -z "$ON_NODE" ] || CAIRN_CREDENTIALS=$PKI/osd
     if [ -n "$CUT_IN" ]; then head -c "$CUT_IN" | "$@"
     elif [ -n "$CUT_OUT" ]; then "$@" | { head -c "$CUT_OUT"; cat > /dev/null; }
     else "$@"; fi
@@ -39,16 +41,19 @@ fn the_plugin_passes_on_exit_codes_local_files_and_interruptions() -> Result<()>
     capture(Command::new(binary()?).args(["kubectl-plugin", "--into"]).arg(folder.path()))?;
     let members = cluster.cairn_json(&["meta", "ls"])?;
     let member = members[0]["address"].as_str().context("no member")?;
+    let running = |name: &str| json!({"name": name, "state": {"running": {}}});
     let pods = json!({"items": [{
         "metadata": {"namespace": "cairn", "name": "cairn-meta-0"},
-        "spec": {"containers": [{"name": "meta"}]},
-        "status": {"containerStatuses": [{"name": "meta", "state": {"running": {}}}]},
+        "spec": {"containers": [{"name": "meta", "env": [{"name": "CAIRN_POD_CREDENTIALS"}]}, {"name": "attach"}]},
+        "status": {"containerStatuses": [running("meta"), running("attach")]},
     }]});
+    let admin = cluster.credentials("admin");
+    let pki = admin.parent().context("no parent")?;
     let plugin = |line: &str| {
         let mut command = Command::new(file("kubectl-cairn"));
         command.args(line.split(' ')).current_dir(folder.path()).env_clear();
         command.env("PATH", format!("{}:/usr/bin:/bin", folder.path().display()));
-        command.env("MEMBER", member).env("PODS", pods.to_string());
+        command.env("MEMBER", member).env("PODS", pods.to_string()).env("PKI", pki);
         command
     };
     let code = |command: &mut Command| anyhow::Ok(output(command)?.status.code());
@@ -63,7 +68,7 @@ fn the_plugin_passes_on_exit_codes_local_files_and_interruptions() -> Result<()>
     std::fs::File::options().write(true).open(file("in"))?.set_len(8 << 20)?;
     assert_eq!(code(plugin("volume import in v").env("CUT_IN", "500000"))?, Some(1));
     assert_eq!(volumes()?, Some(0), "a truncated import leaves no volume");
-    capture(&mut plugin("volume import in v"))?;
+    capture(plugin("--node a volume import in v").env("ON_NODE", "1"))?;
     assert_eq!(code(plugin("volume export v out").env("CUT_OUT", "500000"))?, Some(3));
     assert!(!file("out").exists() && !file("out.part").exists());
     assert!(capture(&mut plugin("volume export v out"))?.starts_with("volume v exported to out: 1 MiB of 8 MiB"));

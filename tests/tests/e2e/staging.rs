@@ -55,6 +55,7 @@ impl<'a> Plugin<'a> {
         command.args(["csi", "--mode", "node", "--node", &self.flag("--node")?, "--meta", &self.flag("--meta")?]);
         command.args(["--trim-interval", trim_interval]).arg("--endpoint").arg(&socket);
         command.arg("--attach").arg(self.dir.join("attach.sock"));
+        command.env("CAIRN_CREDENTIALS", self.cluster.credentials("node"));
         command.env("PATH", format!("{}/bin:{}", self.dir.display(), std::env::var("PATH")?));
         self.process = Some(command.spawn()?);
         until("the plugin's socket", 30, || Ok(std::os::unix::net::UnixStream::connect(&socket).ok().map(drop)))
@@ -95,7 +96,13 @@ impl<'a> Plugin<'a> {
         self.dir.join(name).display().to_string()
     }
 
+    fn publish(&self, volume: &str, fs_type: &str, mode: Mode) -> Result<()> {
+        let channel = crate::driver::dial(&self.runtime, self.cluster)?;
+        Ok(crate::driver::publish(&self.runtime, &channel, &self.handle(volume)?, capability(fs_type, mode))?)
+    }
+
     fn stage_as(&self, volume: &str, fs_type: &str, mode: Mode) -> Result<String> {
+        self.publish(volume, fs_type, mode)?;
         let request = csi::NodeStageVolumeRequest {
             volume_id: self.handle(volume)?,
             staging_target_path: self.point(volume),
@@ -113,10 +120,11 @@ impl<'a> Plugin<'a> {
     fn unstage(&self, volume: &str) -> Result<()> {
         let request =
             csi::NodeUnstageVolumeRequest { volume_id: self.handle(volume)?, staging_target_path: self.point(volume) };
-        Ok(self.runtime.block_on(self.node()?.node_unstage_volume(request)).map(drop)?)
+        self.runtime.block_on(self.node()?.node_unstage_volume(request))?;
+        self.fence(volume)
     }
 
-    /// Takes the attachment away, without telling the node.
+    /// Unpublishes the volume. That takes an attachment away, without telling the node.
     fn fence(&self, volume: &str) -> Result<()> {
         let mut controller = ControllerClient::new(crate::driver::dial(&self.runtime, self.cluster)?);
         let request = csi::ControllerUnpublishVolumeRequest { volume_id: self.handle(volume)?, ..Default::default() };
@@ -236,6 +244,7 @@ fn dirty_journals_fenced_devices_and_deleted_files_are_handled() -> Result<()> {
     let (volume_id, staging) = (plugin.handle("ext4")?, plugin.stage("ext4")?);
     let target = plugin.point("pod");
     plugin.fence("ext4")?;
+    plugin.publish("ext4", "ext4", Mode::SingleNodeWriter)?;
     let publish = csi::NodePublishVolumeRequest {
         volume_id: volume_id.clone(),
         staging_target_path: staging.clone(),

@@ -6,6 +6,7 @@ mod gauge;
 mod idle;
 mod meter;
 mod results;
+mod security;
 mod tally;
 mod testbed;
 mod victim;
@@ -73,6 +74,8 @@ enum Suite {
     Failures(failures::Options),
     /// Resource use of an idle cluster.
     Idle(idle::Options),
+    /// TLS against plain TCP, and an encrypted volume against a plain one.
+    Security(security::Options),
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -97,6 +100,15 @@ enum AccessPath {
     /// fio straight into Ceph's client library.
     #[value(skip)]
     Ceph,
+    /// `cairn bench` over TCP, with security off.
+    #[value(skip)]
+    Tcp,
+    /// The same with TLS enforced.
+    #[value(skip)]
+    Tls,
+    /// As `Tcp`, on an encrypted volume.
+    #[value(skip)]
+    Xts,
 }
 
 /// fio's I/O pattern, the request size in KiB, and the queue depth.
@@ -121,6 +133,11 @@ impl Job {
     fn name(self) -> String {
         format!("{}-{}k-q{}", self.0, self.1, self.2)
     }
+
+    /// For fio and `cairn bench`.
+    fn flags(self) -> [String; 3] {
+        [format!("--rw={}", self.0), format!("--bs={}", self.1 << 10), format!("--iodepth={}", self.2)]
+    }
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
@@ -137,6 +154,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         None => prepare().and_then(|_| measure(options)),
         Some(Suite::Failures(options)) => prepare().and_then(|_| failures::run(options)),
         Some(Suite::Idle(options)) => prepare().and_then(|_| idle::run(options)),
+        Some(Suite::Security(options)) => prepare().and_then(|_| security::run(options)),
         Some(Suite::Control(flags)) => flags.control(),
         Some(Suite::Scale(flags)) => flags.scale(),
         Some(Suite::Micro(flags)) => flags.micro(),

@@ -58,18 +58,22 @@ impl Results {
         }
     }
 
+    /// Prints the ratios of the medians of two access paths.
+    pub(super) fn compare(&self, way: AccessPath, base: AccessPath) {
+        println!("\n{} divided by {}", name(way), name(base));
+        for series in self.0.iter().filter(|series| series.way == way) {
+            println!("{:<18}{}", series.job, self.ratios(series, base).unwrap_or_else(|| "-".to_owned()));
+        }
+    }
+
     fn against_peer(&self, ours: &Series) -> Option<String> {
-        let peer = self
-            .0
-            .iter()
-            .find(|peer| peer.job == ours.job && peer.way == AccessPath::Ceph && ours.way != AccessPath::Ceph)?;
-        let ratio = |column| Some(ours.median(column)? / peer.median(column)?);
-        Some(format!(
-            "of Ceph's: iops {:.2}x, mean {:.2}x, cpu {:.2}x",
-            ratio("iops")?,
-            ratio("mean_us")?,
-            ratio("cpu_us")?
-        ))
+        Some(format!("of Ceph's: {}", self.ratios(ours, AccessPath::Ceph)?))
+    }
+
+    fn ratios(&self, ours: &Series, base: AccessPath) -> Option<String> {
+        let other = self.0.iter().find(|other| other.job == ours.job && other.way == base && ours.way != base)?;
+        let ratio = |column| Some(ours.median(column)? / other.median(column)?);
+        Some(format!("iops {:.2}x, mean {:.2}x, cpu {:.2}x", ratio("iops")?, ratio("mean_us")?, ratio("cpu_us")?))
     }
 
     pub(super) fn write(&self, folder: &Path) -> Result<()> {

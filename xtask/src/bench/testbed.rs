@@ -1,6 +1,6 @@
 //! The clusters under test, each with one fully written volume, and the code for one run against them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -98,13 +98,7 @@ impl Testbed {
     }
 
     pub(super) fn processes(&self, way: AccessPath) -> Result<Vec<Process>> {
-        if way != AccessPath::Ceph {
-            return self.cairn.processes();
-        }
-        let daemon = |role: &str| {
-            Ok((role.to_owned(), std::fs::read_to_string(self.ceph.join(format!("{role}.pid")))?.trim().parse()?))
-        };
-        ["mon", "osd-0", "osd-1", "osd-2"].into_iter().map(daemon).collect()
+        if way == AccessPath::Ceph { ceph_processes(&self.ceph) } else { self.cairn.processes() }
     }
 
     fn is_degraded(&self) -> Result<bool> {
@@ -117,12 +111,11 @@ impl Testbed {
     }
 
     /// Builds the client command, and attaches the volume if the access path needs that.
-    pub(super) fn client(&self, Job(pattern, kib, depth): Job, way: AccessPath) -> Result<Command> {
-        let job = [format!("--rw={pattern}"), format!("--bs={}", kib << 10), format!("--iodepth={depth}")];
+    pub(super) fn client(&self, job: Job, way: AccessPath) -> Result<Command> {
         let engine = match way {
-            AccessPath::Library => {
+            AccessPath::Library | AccessPath::Tcp | AccessPath::Tls | AccessPath::Xts => {
                 let mut bench = self.cairn.cairn(&["bench", "--volume", VOLUME, "--overwrite", "-o", "json"]);
-                bench.args(job);
+                bench.args(job.flags());
                 return Ok(bench);
             }
             AccessPath::Nbd => format!("nbd --uri={}", nbd(&self.cairn, VOLUME)?),
@@ -133,17 +126,8 @@ impl Testbed {
             AccessPath::Bare => format!("libaio --direct=1 --sync=dsync --filename={}", self.bare().display()),
             AccessPath::Ceph => format!("rbd --pool=rbd --rbdname={VOLUME}"),
         };
-        let mut fio = tool("fio")?;
-        fio.args([
-            "--output-format=json",
-            "--name=bench",
-            "--thread",
-            "--norandommap",
-            "--randrepeat=0",
-            "--rwmixread=70",
-        ]);
-        fio.args(["--unified_rw_reporting=1", "--lat_percentiles=1", "--clocksource=clock_gettime"]).args(job);
-        fio.args(format!("--ioengine={engine}").split_whitespace()).env("CEPH_CONF", self.ceph.join("ceph.conf"));
+        let mut fio = fio(job, &engine)?;
+        fio.env("CEPH_CONF", self.ceph.join("ceph.conf"));
         Ok(fio)
     }
 
@@ -177,6 +161,22 @@ impl Drop for Testbed {
             println!("the peer is left in {}: {error:#}", self.ceph.display());
         }
     }
+}
+
+/// The daemons of the Ceph cluster in this directory.
+pub(super) fn ceph_processes(dir: &Path) -> Result<Vec<Process>> {
+    let daemon =
+        |role: &str| Ok((role.to_owned(), std::fs::read_to_string(dir.join(format!("{role}.pid")))?.trim().parse()?));
+    ["mon", "osd-0", "osd-1", "osd-2"].into_iter().map(daemon).collect()
+}
+
+/// `engine` is the name of fio's engine, followed by its flags.
+pub(super) fn fio(job: Job, engine: &str) -> Result<Command> {
+    let mut fio = tool("fio")?;
+    fio.args(["--output-format=json", "--name=bench", "--thread", "--norandommap", "--randrepeat=0", "--rwmixread=70"]);
+    fio.args(["--unified_rw_reporting=1", "--lat_percentiles=1", "--clocksource=clock_gettime"]).args(job.flags());
+    fio.args(format!("--ioengine={engine}").split_whitespace());
+    Ok(fio)
 }
 
 /// Converts fio's results to the fields that `cairn bench` prints.

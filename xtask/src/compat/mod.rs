@@ -1,15 +1,18 @@
-//! `cargo xtask compat`: a running cluster is upgraded from an old build, rolled back, upgraded again and finalized, under
-//! verifying writers on mounted volumes.
+//! `cargo xtask compat`: a running cluster is upgraded from an old build, rolled back, upgraded again, finalized and moved
+//! to mutual TLS, under verifying writers on mounted volumes.
 //!
-//! Hosts a, b and c have a metadata member and an OSD each. Host d only attaches volumes, and stays on the old build.
+//! Hosts a, b and c have a metadata member and an OSD each. Host d only attaches volumes, and stays on the old build
+//! until TLS is to be enforced.
 
 mod finalized;
+mod secured;
 mod stalls;
 mod writer;
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
@@ -62,7 +65,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 
     let mut hosts = Hosts::form_on(&old, SERVERS + 1, SERVERS)?;
     hosts.use_binary(&new);
-    let cluster = Cluster { hosts: &hosts, old, new, began: Instant::now() };
+    let cluster = Cluster { hosts: &hosts, old, new, began: Instant::now(), enforced: AtomicBool::new(false) };
     let mut scenario =
         Scenario { cluster: &cluster, rng: Rng::new(seed), writers: Vec::new(), stalls: Stalls::default(), rounds: 0 };
     let outcome = scenario.run();
@@ -82,11 +85,18 @@ struct Cluster<'a> {
     old: PathBuf,
     new: PathBuf,
     began: Instant,
+    /// Whether TLS is enforced.
+    enforced: AtomicBool,
 }
 
 impl Cluster<'_> {
     fn say(&self, what: &str) {
         println!("{:>6.1} s  {what}", self.began.elapsed().as_secs_f64());
+    }
+
+    /// The old build's CLI, for as long as the cluster serves it.
+    fn cli(&self) -> &Path {
+        if self.enforced.load(Ordering::Relaxed) { &self.new } else { &self.old }
     }
 
     /// Runs a command line whose arguments contain no spaces.
@@ -107,7 +117,7 @@ impl Cluster<'_> {
     /// Waits until every PG has all its copies. Health is no measure here, because it warns of mixed versions.
     fn recovered(&self) -> Result<()> {
         until("recovery", 120, || {
-            let pool = self.json(&self.old, 0, "pool ls")?[0].take();
+            let pool = self.json(self.cli(), 0, "pool ls")?[0].take();
             ensure!(pool["active_pgs"] == pool["pg_count"] && pool["degraded_pgs"] == 0, "{pool}");
             Ok(Some(()))
         })
@@ -201,7 +211,8 @@ impl Scenario<'_> {
             writer.start(self.rng.word())?;
             writer.stop()?;
         }
-        cluster.scrub(old)
+        cluster.scrub(old)?;
+        self.migrate_to_tls()
     }
 
     fn order(&mut self) -> Vec<usize> {

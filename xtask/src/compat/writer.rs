@@ -85,7 +85,7 @@ impl<'a> Writer<'a> {
         capture(Command::new("umount").arg(&self.mountpoint))?;
         let (device, _) = self.mounted.take().expect("it was checked");
         capture(Command::new("e2fsck").args(["-fn", &device]))?;
-        self.cluster.cairn(&self.cluster.old, self.host, &format!("volume detach {}", self.volume)).map(drop)
+        self.cluster.cairn(self.cluster.cli(), self.host, &format!("volume detach {}", self.volume)).map(drop)
     }
 
     /// The longest request that was in flight between two moments.
@@ -101,7 +101,7 @@ impl<'a> Writer<'a> {
 
     fn attach(&self) -> Result<String> {
         let line = format!("volume attach {} --exporter fuse-loop", self.volume);
-        Ok(self.cluster.cairn(&self.cluster.old, self.host, &line)?.trim().to_owned())
+        Ok(self.cluster.cairn(self.cluster.cli(), self.host, &line)?.trim().to_owned())
     }
 
     fn verify(&self) -> Result<()> {

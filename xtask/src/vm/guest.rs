@@ -41,6 +41,8 @@ pub(super) fn run(suite: Suite) -> Result<()> {
 fn run_suite(suite: Suite, report: &mut Report) -> Result<()> {
     let mut cluster = report.step("a single-host cluster", None, || {
         let options = UpOptions { storage_only: true, members: Some(1), osds: Some(1), ..UpOptions::default() };
+        // The scenarios start attach daemons of further nodes, which have no certificates.
+        let options = UpOptions { plaintext: true, ..options };
         Ok((Cluster::up(options)?, fs::read_to_string("/proc/sys/kernel/osrelease")?.trim().to_owned()))
     })?;
     if suite == Suite::Pod {

@@ -37,7 +37,7 @@ impl From<ClusterError> for Failure {
 impl LocalHost {
     /// `None` if the target is not a cluster that runs on this host.
     pub(crate) fn at(target: &Target) -> Result<Option<Self>, Failure> {
-        if !target.meta.is_empty() || !target.dir.join("cluster.json").exists() {
+        if !target.is_local() {
             return Ok(None);
         }
         let layout = up::existing(&target.dir)?;

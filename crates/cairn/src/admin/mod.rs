@@ -16,10 +16,11 @@ mod ok_to_stop;
 mod osd;
 mod pg;
 mod pool;
-mod report;
+pub(crate) mod report;
 mod restore;
 mod snapshot;
 mod status;
+mod tenant;
 mod transfer;
 mod trash;
 mod verify;
@@ -28,15 +29,17 @@ mod volume_group;
 mod volume_output;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use cairn_host::{Cluster, Layout};
-use cairn_meta_client::{MetaClient, MetaError};
+use cairn_meta_client::{Credentials, MetaClient, MetaError};
 use cairn_proto::meta as api;
 use cairn_types::map::ClusterMap;
 use clap::Args;
 
 use crate::failure::{Code, Failure};
 use crate::output::Format;
+use crate::security::credentials;
 
 pub(crate) use gc::{Gc, run as gc};
 pub(crate) use group::{GroupVerb, run as snapshot_group};
@@ -49,6 +52,7 @@ pub(crate) use pool::{PoolVerb, run as pool};
 pub(crate) use snapshot::{SnapshotVerb, run as snapshot};
 pub(crate) use status::local::explain as explain_outage;
 pub(crate) use status::{HealthVerb, health, status};
+pub(crate) use tenant::{TenantVerb, run as tenant};
 pub(crate) use transfer::bench::{Bench, run as bench};
 pub(crate) use transfer::files::{Output, Source, open as open_input};
 pub(crate) use transfer::frames;
@@ -65,6 +69,10 @@ pub(crate) struct Target {
     /// Metadata members as host:port, separated by commas. By default those of the cluster in --dir.
     #[arg(long, env = "CAIRN_META", value_delimiter = ',', global = true)]
     meta: Vec<String>,
+    /// Directory with a credential from `cairn security issue`. By default that of the administrator of the host in --dir.
+    #[arg(long, env = cairn_identity::CREDENTIALS_ENV, value_name = "DIR", global = true)]
+    #[arg(value_parser = credentials::directory_parser())]
+    credentials: Option<PathBuf>,
     /// Output format.
     #[arg(short, long, default_value = "table", global = true)]
     pub(crate) output: Format,
@@ -72,8 +80,8 @@ pub(crate) struct Target {
 
 impl Target {
     /// For commands that declare these options themselves.
-    pub(crate) fn new(dir: PathBuf, meta: Vec<String>, output: Format) -> Self {
-        Self { dir, meta, output }
+    pub(crate) fn new(dir: PathBuf, meta: Vec<String>, credentials: Option<PathBuf>, output: Format) -> Self {
+        Self { dir, meta, credentials, output }
     }
 
     /// The members from `--meta`, or else from this host's `cluster.json`.
@@ -85,9 +93,32 @@ impl Target {
         }
     }
 
+    /// Whether the command is for the cluster in `--dir` on this host.
+    pub(crate) fn is_local(&self) -> bool {
+        self.meta.is_empty() && self.dir.join("cluster.json").exists()
+    }
+
+    /// Makes the command's credentials those of this process. Their directory may not be enrolled yet.
+    pub(crate) fn install_credentials(&self) -> Result<Option<Arc<Credentials>>, Failure> {
+        credentials::install(self.credentials.as_deref(), &self.dir, &self.meta)
+    }
+
+    /// A client with the command's credentials, which are renewed first if that is due.
     pub(crate) fn connect(&self) -> Result<Metadata, Failure> {
+        self.connect_to(&self.members()?)
+    }
+
+    fn connect_to(&self, members: &[String]) -> Result<Metadata, Failure> {
+        if let Some(own) = self.install_credentials()? {
+            credentials::renew_if_due(members, &own)?;
+        }
+        Metadata::at(members)
+    }
+
+    /// The members that the command may call.
+    pub(crate) fn members(&self) -> Result<Vec<String>, Failure> {
         if !self.meta.is_empty() {
-            return Metadata::at(&self.meta);
+            return Ok(self.meta.clone());
         }
         let none = || {
             let message = format!(
@@ -104,7 +135,7 @@ impl Target {
         let cluster = cluster.ok_or_else(none)?;
         cairn_host::relocation::check_members_are_own(&layout, &cluster)
             .map_err(|why| Failure::new(Code::Unreachable, why))?;
-        Metadata::at(&cluster.meta_endpoints())
+        Ok(cluster.meta_endpoints())
     }
 }
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::output::{self, Format};
 
 /// Prints `text`, or with `-o json` the object with the keys of `extra` added.
-pub(super) fn print(format: Format, mut object: Value, extra: &[(&str, Value)], text: &str) {
+pub(crate) fn print(format: Format, mut object: Value, extra: &[(&str, Value)], text: &str) {
     match format {
         Format::Table => println!("{text}"),
         Format::Json => {

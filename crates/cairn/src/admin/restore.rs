@@ -40,6 +40,7 @@ pub(crate) async fn run(options: Options, target: &Target) -> Outcome {
     let old = head.members.iter().map(|m| m.address.clone());
     let mut asked: BTreeSet<String> = old.chain(first.members.iter().map(|(_, address)| address.clone())).collect();
     asked.extend(target.endpoints());
+    target.install_credentials()?;
     for address in &asked {
         refuse_if_alive(address, &head).await?;
     }
@@ -122,8 +123,18 @@ fn plan(options: &Options, target: &Target) -> Result<Vec<MemberRestore>, Failur
 /// Two clusters with the same id would accept conflicting writes.
 async fn refuse_if_alive(address: &str, head: &meta::BackupHead) -> Outcome {
     let Ok(metadata) = Metadata::at(&[address.to_owned()]) else { return Ok(()) };
-    let answer = tokio::time::timeout(PROBE_TIMEOUT, metadata.status()).await;
-    let Ok(Ok(status)) = answer else { return Ok(()) };
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, metadata.0.status(meta::StatusRequest::default())).await;
+    let status = match answer {
+        Ok(Ok(status)) => status,
+        Ok(Err(error)) if [tonic::Code::Unauthenticated, tonic::Code::PermissionDenied].contains(&error.code()) => {
+            let message = format!(
+                "a metadata member answers at {address}, and a restore would fork the cluster if it is one of this \
+                 cluster; stop it first, or pass --credentials that it accepts ({error})"
+            );
+            return Err(Failure::new(Code::Failed, message));
+        }
+        _ => return Ok(()),
+    };
     let ours = Uuid::from_slice(&head.cluster).is_ok_and(|cluster| cluster.to_string() == status.cluster_id);
     if !ours {
         return Ok(());

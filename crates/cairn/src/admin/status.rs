@@ -14,9 +14,7 @@ use crate::size;
 
 /// Prints the members, the leader and space usage.
 pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
-    let metadata = target.connect()?;
-    let status = if wait { answered(&metadata, target).await } else { metadata.status().await };
-    let status = status.map_err(|failure| local::explain(failure, target))?;
+    let (metadata, status) = ask(target, wait).await?;
     let health = health_with_local_checks(&metadata, target).await?;
     if target.output == Format::Json {
         output::json(&status_json(&status, &health.status));
@@ -46,11 +44,17 @@ pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
     Ok(())
 }
 
-/// Retries until the cluster answers. Each attempt waits for its own timeout, so no pause is needed.
-async fn answered(metadata: &Metadata, target: &Target) -> Result<meta::StatusReply, Failure> {
+/// With `wait`, retries until the cluster answers. Each attempt waits for its own timeout, so no pause is needed.
+async fn ask(target: &Target, wait: bool) -> Result<(Metadata, meta::StatusReply), Failure> {
+    let members = target.members()?;
+    let once = async || {
+        // An expired certificate is renewed first, which also needs the cluster.
+        let metadata = target.connect_to(&members)?;
+        metadata.status().await.map(|status| (metadata, status))
+    };
     loop {
-        match metadata.status().await {
-            Err(silent) if silent.code == Code::Unreachable => eprintln!("waiting: {}", local::explain(silent, target)),
+        match once().await.map_err(|failure| local::explain(failure, target)) {
+            Err(silent) if wait && silent.code == Code::Unreachable => eprintln!("waiting: {silent}"),
             outcome => return outcome,
         }
     }

@@ -5,14 +5,16 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
 use cairn_proto::meta::purge_trash_request::What;
+use cairn_types::security::Role;
 use clap::Subcommand;
 use serde_json::Value;
 
 use super::Target;
 use super::moving::format_duration;
-use super::volume::{all, reference, to_json};
+use super::volume::{all, by_id, reference, to_json};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
+use crate::security::credentials;
 use crate::size;
 
 /// Subcommands of `cairn trash`.
@@ -51,6 +53,14 @@ pub(crate) async fn run(verb: TrashVerb, target: &Target) -> Outcome {
             let reply = client.purge_trash(meta::PurgeTrashRequest { mutation: None, what }).await?;
             purged(&reply.purged, "deleted", target.output)
         }
+        TrashVerb::Purge { volume: None, .. } if sees_only_its_own() => {
+            let mut volumes = Vec::new();
+            for volume in content(&client).await? {
+                let request = meta::PurgeTrashRequest { mutation: None, what: Some(What::Volume(by_id(volume.id))) };
+                volumes.extend(client.purge_trash(request).await?.purged);
+            }
+            purged(&volumes, "deleted", target.output)
+        }
         TrashVerb::Purge { volume: None, .. } => {
             let mut volumes = Vec::new();
             loop {
@@ -63,6 +73,11 @@ pub(crate) async fn run(verb: TrashVerb, target: &Target) -> Outcome {
             }
         }
     }
+}
+
+/// A tenant may not purge the whole trash in one call.
+fn sees_only_its_own() -> bool {
+    credentials::caller().is_some_and(|caller| caller.role() == Role::Tenant)
 }
 
 async fn content(client: &MetaClient) -> Result<Vec<meta::Volume>, Failure> {

@@ -5,7 +5,7 @@ use cairn_csi::handle_scope;
 use cairn_keys::Provider;
 use cairn_meta_client::MetaClient;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
-use cairn_proto::attach::{ExportRequest, Exported, ListRequest, RefreshRequest, UnexportRequest};
+use cairn_proto::attach::{ExportRequest, Exported, InfoRequest, ListRequest, RefreshRequest, UnexportRequest};
 use cairn_proto::meta;
 use cairn_types::BLOCK_SIZE;
 use clap::Subcommand;
@@ -250,8 +250,9 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target, keys: &KeyFile) -> Ou
                 data_keys: keyring.keys().map(|key| Bytes::copy_from_slice(key.expose())).collect(),
                 ..Default::default()
             };
-            let reply = attach_daemon(target).await?.export(request).await.map_err(refused)?.into_inner();
-            exported(reply.exported, target.output)
+            let mut daemon = attach_daemon(target).await?;
+            grant_attach(&client, &volume, &mut daemon).await?;
+            exported(daemon.export(request).await.map_err(refused)?.into_inner().exported, target.output)
         }
         VolumeVerb::Detach { volume } => detach(&client, &volume, target).await,
         VolumeVerb::Du { volumes } => transfer::du(&volumes, target).await,
@@ -350,6 +351,15 @@ pub(super) async fn set_sector_size(
 ) -> Result<meta::Volume, Failure> {
     let request = meta::SetSectorSizeRequest { mutation: None, volume: Some(reference(name)?), sector_size };
     Ok(client.set_sector_size(request).await?.volume.unwrap_or_default())
+}
+
+/// Allows the daemon's node to attach the volume, unless it may do so already.
+async fn grant_attach(client: &MetaClient, volume: &meta::Volume, daemon: &mut AttachDaemonClient<Channel>) -> Outcome {
+    let node = daemon.info(InfoRequest {}).await.map_err(refused)?.into_inner().node;
+    if volume.published_nodes.contains(&node) || volume.attachments.iter().any(|attachment| attachment.node == node) {
+        return Ok(());
+    }
+    Ok(client.grant_attach(meta::GrantAttachRequest { mutation: None, volume: Some(by_id(volume.id)), node }).await?)
 }
 
 async fn detach(client: &MetaClient, name: &str, target: &Target) -> Outcome {

@@ -29,6 +29,7 @@ pub(super) fn to_json(volume: &meta::Volume) -> Value {
         "created_at_s": volume.created_at_s, "snapshots": volume.snapshots,
         "parent_snapshot": parent(volume).map(|parent| parent.snapshot),
         "moves_to": (!volume.moves_to.is_empty()).then_some(&volume.moves_to),
+        "owner": (!volume.owner.is_empty()).then_some(&volume.owner),
         "encrypted": volume.key_id != 0, "key_id": key::id_to_json(volume.key_id),
         "sector_size": volume.sector_bytes(), "limits": limits::to_json(volume.limits.as_ref()),
         "volume_group": (volume.volume_group != 0).then_some(volume.volume_group),
@@ -61,18 +62,23 @@ pub(super) async fn list(client: &MetaClient, volumes: &[meta::Volume], format: 
         output::json(&volumes.iter().map(entry).collect::<Vec<_>>());
         return Ok(());
     }
+    let has_owners = volumes.iter().any(|volume| !volume.owner.is_empty());
     let rows = volumes.iter().map(|volume| {
         let nodes: Vec<&str> = volume.attachments.iter().map(|attachment| attachment.node.as_str()).collect();
-        vec![
+        let mut row = vec![
             volume.name.clone(),
             volume.id.to_string(),
             size::show(volume.size),
             volume.pool_name.clone(),
             nodes.join(" "),
             labels::shown(&volume.labels),
-        ]
+        ];
+        row.extend(has_owners.then(|| volume.owner.clone()));
+        row
     });
-    output::table(&["VOLUME", "ID", "SIZE", "POOL", "ATTACHED TO", "LABELS"], rows);
+    let mut heading = vec!["VOLUME", "ID", "SIZE", "POOL", "ATTACHED TO", "LABELS"];
+    heading.extend(has_owners.then_some("OWNER"));
+    output::table(&heading, rows);
     Ok(())
 }
 
@@ -87,6 +93,9 @@ pub(super) fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Out
     println!("size        {} ({} bytes)", size::show(volume.size), volume.size);
     println!("sector size {}", volume.sector_bytes());
     println!("pool        {}", volume.pool_name);
+    if !volume.owner.is_empty() {
+        println!("owner       {}", volume.owner);
+    }
     if volume.key_id != 0 {
         println!("encryption  AES-256-XTS, data key {}", KeyId(volume.key_id));
     }

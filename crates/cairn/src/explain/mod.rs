@@ -39,6 +39,10 @@ pub(crate) struct Explain {
     /// Metadata members as host:port, separated by commas. By default those of the cluster in --dir.
     #[arg(long, env = "CAIRN_META", value_delimiter = ',')]
     meta: Vec<String>,
+    /// Directory with a credential from `cairn security issue`. By default that of the administrator of the host in --dir.
+    #[arg(long, env = cairn_identity::CREDENTIALS_ENV, value_name = "DIR")]
+    #[arg(value_parser = crate::security::credentials::directory_parser())]
+    credentials: Option<std::path::PathBuf>,
     /// Output format.
     #[arg(short, long, default_value = "table")]
     output: Format,
@@ -46,7 +50,7 @@ pub(crate) struct Explain {
 
 /// Succeeds only if every link of the chain is healthy.
 pub(crate) async fn run(asked: Explain) -> Outcome {
-    let Explain { kind, name, scope, meta, output } = asked;
+    let Explain { kind, name, scope, meta, credentials, output } = asked;
     let (server, namespace) = match client(&scope).await {
         Ok((client, namespace)) => (Ok(client), namespace),
         Err(failure) => (Err(failure.message), scope.namespace.clone().unwrap_or_else(|| "default".to_owned())),
@@ -67,7 +71,8 @@ pub(crate) async fn run(asked: Explain) -> Outcome {
         // The cluster runs on other hosts.
         (false, _) => is_ours.then(|| "cairn up".to_owned()),
     };
-    let target = Target::new(scope.dir, meta, output);
+    let target = Target::new(scope.dir, meta, credentials, output);
+    target.install_credentials()?;
     let storage = metadata::storage(&target, &subject, &objects).await;
     if !is_known(&subject, &objects, storage.as_ref()) {
         return Err(Failure::new(Code::NotFound, format!("there is no {subject}")));

@@ -15,13 +15,14 @@ use cairn_proto::meta::{AddOsd, Location};
 use cairn_store::FormatOptions;
 use cairn_types::ClusterVersion;
 use cairn_types::map::{ClusterMap, Osd};
+use cairn_types::security::Role;
 use clap::Args;
 use rustix::process::Signal;
 use serde_json::json;
 use uuid::Uuid;
 
+use crate::admin::Target;
 use crate::admin::moving::{self, MoveArgs, PlacementChange};
-use crate::admin::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::start::Start;
@@ -69,11 +70,16 @@ pub(crate) async fn create(options: OsdCreate) -> Outcome {
     let layout = up::existing(&options.target.dir)?;
     let lock = Cluster::lock(&layout)?;
     let mut cluster = up::described(&layout)?;
+    if !cluster.trust.allows(Role::Osd) {
+        let message = "this host joined with a token of `--role node`, which allows no OSDs; use another host, or reset \
+                       this one and join with a token of `--role osd`";
+        return Err(Failure::new(Code::Failed, message));
+    }
     let supervisor = State::running_supervisor(&layout)?;
     let supervisor = supervisor.ok_or_else(|| {
         Failure::new(Code::Unreachable, "the cluster does not run on this host; `cairn up` starts it")
     })?;
-    let metadata = Metadata::of_cluster(&cluster)?;
+    let metadata = options.target.connect()?;
     let (status, map) = (metadata.status().await?, metadata.map().await?);
     cluster.cluster_version = Some(ClusterVersion::from_wire(status.cluster_version).0);
     let device = std::path::absolute(&options.device)

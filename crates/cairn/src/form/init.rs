@@ -6,12 +6,17 @@ use std::path::PathBuf;
 use cairn_host::cluster::{Member, Network};
 use cairn_host::join::{Invitations, JoiningHost, Moment, Token};
 use cairn_host::orchestrator::{Networks, Orchestrator};
+use cairn_host::security::Trust;
 use cairn_host::{Cluster, Layout, pki};
-use clap::{Args, Subcommand};
+use cairn_types::security::SecurityMode;
+use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
 
-use super::{HostArgs, address_towards, check_exposure, check_node, check_ports, roles_line, settle, warn_if_exposed};
+use super::{
+    HostArgs, Security, address_towards, check_exposure, check_node, check_ports, create_credentials, roles_line,
+    security_mode, settle, use_own_credentials, warn_if_exposed,
+};
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure, Outcome};
 use crate::kube::Scope;
@@ -22,7 +27,7 @@ use crate::up;
 const ROUTE_PROBE: (std::net::Ipv4Addr, u16) = (std::net::Ipv4Addr::new(198, 51, 100, 1), 9);
 
 /// Default lifetime of a join token.
-const VALID_HOURS: u64 = 24;
+pub(crate) const VALID_HOURS: u64 = 24;
 
 /// Flags of `cairn init`.
 #[derive(Args)]
@@ -33,6 +38,9 @@ pub(crate) struct Init {
     /// only this host.
     #[arg(long, value_delimiter = ',')]
     members: Vec<String>,
+    /// Whether the daemons use mutual TLS.
+    #[arg(long, value_enum, default_value_t)]
+    security: Security,
     /// Also run the orchestrator: every host is a node, and the metadata members' hosts run the control plane.
     #[arg(long)]
     orchestrator: bool,
@@ -48,6 +56,17 @@ pub(crate) struct Init {
     load_balancer_pool: Option<cairn_controllers::Pool>,
 }
 
+/// Values of `cairn token create --role`.
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum TokenRole {
+    /// The host may administer the cluster, and be a metadata member and a control plane.
+    Admin,
+    /// The host may run OSDs, which are trusted with all data, and attach volumes.
+    Osd,
+    /// The host may only attach the volumes that are published or granted to it.
+    Node,
+}
+
 /// Subcommands of `cairn token`.
 #[derive(Subcommand)]
 pub(crate) enum TokenVerb {
@@ -59,6 +78,9 @@ pub(crate) enum TokenVerb {
         /// Lifetime of the token in hours, 1 to 8760.
         #[arg(long, default_value_t = VALID_HOURS, value_parser = clap::value_parser!(u64).range(1..=24 * 365))]
         valid_hours: u64,
+        /// What the hosts that join with the token may do.
+        #[arg(long, value_enum, default_value = "admin")]
+        role: TokenRole,
     },
     /// Forget a permanently removed host, so that its name and address can join again. Run it on the first host.
     Forget {
@@ -80,14 +102,17 @@ pub(crate) async fn init(options: Init) -> Outcome {
         Failure::new(Code::Failed, message)
     })?;
     host.check_fresh()?;
-    check_exposure(address, host.insecure_listen)?;
+    let mode = SecurityMode::from(options.security);
+    check_exposure(address, host.insecure_listen, mode)?;
     let network = Network { address, base_port: host.base_port(), insecure_listen: host.insecure_listen, door: true };
     let members = members(&options.members, &network)?;
     JoiningHost { node: host.node(), address, control_plane: true }.check().map_err(|error| failed(&error))?;
     check_ports(&network, &members)?;
     let node = options.orchestrator.then(|| first_node(&options, &network)).transpose()?;
     let layout = host.layout()?;
-    warn_if_exposed(address);
+    warn_if_exposed(address, mode);
+    create_credentials(&layout, &host.node(), options.orchestrator, Some(options.security))?;
+    use_own_credentials(&layout);
     pki::create_multi_host_ca(&layout).map_err(|error| failed(&error))?;
     let place = (host.zone.clone(), host.rack.clone());
     let mut cluster = Cluster::of_host(host.node(), place, members, network);
@@ -100,10 +125,10 @@ pub(crate) async fn init(options: Init) -> Outcome {
     list.add_first_host(&cluster.node, address);
     list.save(&layout).map_err(|error| failed(&error))?;
     cluster.save(&layout).map_err(|error| failed(&error))?;
-    let token = invite(&layout, &cluster, VALID_HOURS)?;
+    let token = invite(&layout, &cluster, VALID_HOURS, Trust::Admin)?;
     settle(&Start::supervisor(&layout, &cluster)?, &cluster, false).await?;
     println!("host `{}` runs: {}", cluster.node, roles_line(&cluster));
-    let flag = if address.is_loopback() { "" } else { " --insecure-listen" };
+    let flag = if address.is_loopback() || mode == SecurityMode::Enforced { "" } else { " --insecure-listen" };
     println!("\nOn each other host, within {VALID_HOURS} hours:\n  cairn join {token}{flag}");
     println!("\n`cairn token create` prints another token; `cairn osd create PATH|DEVICE` adds an OSD on a host.");
     if options.orchestrator {
@@ -123,10 +148,15 @@ fn first_node(options: &Init, network: &Network) -> Result<Orchestrator, Failure
 /// `cairn token ...`.
 pub(crate) async fn token(verb: TokenVerb) -> Outcome {
     match verb {
-        TokenVerb::Create { dir, valid_hours } => {
+        TokenVerb::Create { dir, valid_hours, role } => {
             let layout = up::existing(&dir)?;
             let cluster = up::described(&layout)?;
-            println!("{}", invite(&layout, &cluster, valid_hours)?);
+            let trust = match role {
+                TokenRole::Admin => Trust::Admin,
+                TokenRole::Osd => Trust::Osd,
+                TokenRole::Node => Trust::Node,
+            };
+            println!("{}", invite(&layout, &cluster, valid_hours, trust)?);
             Ok(())
         }
         TokenVerb::Forget { host, dir } => forget(&up::existing(&dir)?, &host).await,
@@ -136,6 +166,7 @@ pub(crate) async fn token(verb: TokenVerb) -> Outcome {
 /// Refuses a host that still serves: a second host with its name would share its failure domain.
 async fn forget(layout: &Layout, host: &str) -> Outcome {
     let cluster = up::described(layout)?;
+    use_own_credentials(layout);
     let map = Metadata::of_cluster(&cluster)?.map().await?;
     let serving = map.osds.values().filter(|osd| osd.up && osd.location.host == host);
     let serving: Vec<String> = serving.map(|osd| osd.id.to_string()).collect();
@@ -171,11 +202,16 @@ fn failed(error: &dyn std::fmt::Display) -> Failure {
     Failure::new(Code::Failed, error.to_string())
 }
 
-fn invite(layout: &Layout, cluster: &Cluster, valid_hours: u64) -> Result<Token, Failure> {
+/// Creates a join token.
+pub(crate) fn invite(layout: &Layout, cluster: &Cluster, valid_hours: u64, trust: Trust) -> Result<Token, Failure> {
     let Some(network) = cluster.network.as_ref().filter(|network| network.door) else {
         let message = "tokens are created on the first host, where `cairn init` ran, because it has the CA key";
         return Err(Failure::new(Code::Failed, message));
     };
+    if !trust.is_admin() && security_mode(layout)? == SecurityMode::Off {
+        let message = "--role limits nothing while the cluster's security is off; run `cairn security enable` first";
+        return Err(Failure::new(Code::Failed, message));
+    }
     let token = Token {
         endpoint: network.join_address(),
         authority: pki::authority_hash(layout).map_err(|error| failed(&error))?,
@@ -183,6 +219,7 @@ fn invite(layout: &Layout, cluster: &Cluster, valid_hours: u64) -> Result<Token,
     };
     let invite = |list: &mut Invitations| {
         list.invite(&token.secret, valid_hours.saturating_mul(3600), &Moment::now());
+        list.limit(&token.secret, trust);
         Ok(())
     };
     Invitations::change(layout, invite).map_err(|error| failed(&error))?;

@@ -3,10 +3,14 @@
 
 use cairn_host::Cluster;
 use cairn_host::cluster::Network;
-use cairn_host::join::{JoiningHost, Token, request_join};
+use cairn_host::join::{EnrolmentRequest, JoiningHost, Token, keep_only, not_enforced, request_join};
+use cairn_types::security::SecurityMode;
 use clap::Args;
 
-use super::{HostArgs, address_towards, check_exposure, check_node, check_ports, roles_line, settle, warn_if_exposed};
+use super::{
+    HostArgs, address_towards, check_exposure, check_node, check_ports, roles_line, settle, use_own_credentials,
+    warn_if_exposed,
+};
 use crate::failure::{Code, Failure, Outcome};
 use crate::start::Start;
 
@@ -27,21 +31,31 @@ pub(crate) struct Join {
 pub(crate) async fn join(options: Join) -> Outcome {
     let host = &options.host;
     let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
-    let token: Token = read_token(&options.token)?.parse().map_err(|error| failed(&error))?;
+    let token = read_token(&options.token)?;
     let address = host.address.or_else(|| address_towards(token.endpoint)).ok_or_else(|| {
         let message =
             format!("this host has no route to {}, the token's join endpoint; check its network", token.endpoint);
         Failure::new(Code::Unreachable, message)
     })?;
     host.check_fresh()?;
-    check_exposure(address, host.insecure_listen)?;
+    // Only the reply says which mode the cluster has.
+    check_exposure(address, host.insecure_listen, SecurityMode::Enforced)?;
     if address.is_loopback() && !token.endpoint.ip().is_loopback() {
         let message = format!("the other hosts cannot reach {address}; name an address that they reach with --address");
         return Err(Failure::new(Code::Failed, message));
     }
     let joining = JoiningHost { node: host.node(), address, control_plane: options.control_plane };
     joining.check().map_err(|error| failed(&error))?;
-    let reply = request_join(&token, &joining).await.map_err(|error| failed(&error))?;
+    // The keys stay after a failure, because the first host may have recorded them.
+    let layout = host.layout()?;
+    let needs_enforced = !address.is_loopback() && !host.insecure_listen;
+    let keys = EnrolmentRequest::joining(&layout, needs_enforced).map_err(|error| failed(&error))?;
+    let reply = request_join(&token, &joining, keys).await.map_err(|error| failed(&error))?;
+    let mode = reply.enrolment.as_ref().map_or(SecurityMode::Off, |enrolment| enrolment.mode);
+    // Release 0.1.0 does not check this.
+    if needs_enforced && mode != SecurityMode::Enforced {
+        return Err(failed(&not_enforced(mode)));
+    }
     let base_port = own_port(&reply.members, &joining).unwrap_or(host.base_port());
     if let Some(wanted) = host.base_port.filter(|wanted| *wanted != base_port) {
         let message = format!(
@@ -54,14 +68,16 @@ pub(crate) async fn join(options: Join) -> Outcome {
     check_ports(&network, &reply.members)?;
     let node = reply.seat.as_ref().map(|seat| seat.orchestrator(&network));
     node.iter().try_for_each(check_node)?;
-    warn_if_exposed(address);
-    let layout = host.layout()?;
+    warn_if_exposed(address, mode);
+    keep_only(&layout, reply.enrolment.as_ref()).map_err(|error| failed(&error))?;
+    use_own_credentials(&layout);
     let authority = layout.pki().join("ca.crt");
     std::fs::write(&authority, &reply.authority)
         .map_err(Failure::while_(format!("cannot write {}", authority.display())))?;
     let place = (host.zone.clone(), host.rack.clone());
     let mut cluster = Cluster::of_host(joining.node, place, reply.members, network);
     cluster.restart_delay_ms = host.restart_delay_ms;
+    cluster.trust = reply.enrolment.as_ref().map(|enrolment| enrolment.trust).unwrap_or_default();
     if let (Some(seat), Some(node)) = (&reply.seat, &node) {
         seat.credentials.install(&layout, node).map_err(|error| failed(&error))?;
     }
@@ -72,14 +88,14 @@ pub(crate) async fn join(options: Join) -> Outcome {
     Ok(())
 }
 
-/// The token itself, or the first line of standard input.
-fn read_token(token: &str) -> Result<String, Failure> {
-    if token != "-" {
-        return Ok(token.to_owned());
-    }
+/// Parses a token, or for `-` the first line of standard input.
+pub(crate) fn read_token(token: &str) -> Result<Token, Failure> {
     let mut line = String::new();
-    std::io::stdin().read_line(&mut line).map_err(Failure::while_("cannot read the token".to_owned()))?;
-    Ok(line.trim().to_owned())
+    if token == "-" {
+        std::io::stdin().read_line(&mut line).map_err(Failure::while_("cannot read the token".to_owned()))?;
+    }
+    let text = if token == "-" { &line } else { token };
+    text.parse::<Token>().map_err(|error| Failure::new(Code::Failed, error.to_string()))
 }
 
 /// The port that the cluster expects the member at our address on.

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use cairn_host::cluster::Network;
 use cairn_host::orchestrator::Orchestrator;
-use cairn_host::{Cluster, Layout};
-use clap::Args;
+use cairn_host::{Cluster, Layout, security};
+use cairn_types::security::{Role, SecurityMode};
+use clap::{Args, ValueEnum};
 
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure, Outcome};
@@ -21,11 +22,30 @@ use crate::up::{self, readiness};
 use crate::wait::{require, wait};
 
 pub(crate) use disk::{OsdCreate, create as create_osd, forget as forget_disk, grow_file, outside as disks_outside};
-pub(crate) use init::{Init, TokenVerb, init, token};
-pub(crate) use join::{Join, join};
+pub(crate) use init::{Init, TokenVerb, VALID_HOURS, init, invite, token};
+pub(crate) use join::{Join, join, read_token};
 
 /// A member that knows no leader after this long has been rejected by the others.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Values of `--security`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Security {
+    /// Every TCP connection uses TLS with client certificates.
+    #[default]
+    Enforced,
+    /// Plaintext: anyone who reaches a daemon has full access.
+    Off,
+}
+
+impl From<Security> for SecurityMode {
+    fn from(security: Security) -> Self {
+        match security {
+            Security::Enforced => Self::Enforced,
+            Security::Off => Self::Off,
+        }
+    }
+}
 
 /// Flags shared by `init` and `join`.
 #[derive(Args)]
@@ -49,7 +69,7 @@ pub(crate) struct HostArgs {
     /// This host's zone, for placement.
     #[arg(long, default_value = "default")]
     zone: String,
-    /// Allow a non-loopback address. Traffic is not authenticated or encrypted: anyone who reaches it has full access.
+    /// Allow a non-loopback address in a cluster that does not enforce TLS. Anyone who reaches it then has full access.
     #[arg(long)]
     insecure_listen: bool,
     /// Delay in milliseconds before a daemon that exited is restarted.
@@ -71,7 +91,7 @@ impl HostArgs {
         Ok(())
     }
 
-    /// Creates the directory. Call it after all checks have passed.
+    /// Creates the directory. Call it after the checks that need none.
     fn layout(&self) -> Result<Layout, Failure> {
         Layout::at(&self.dir).map_err(|error| Failure::new(Code::Failed, error.to_string()))
     }
@@ -85,27 +105,62 @@ impl HostArgs {
     }
 }
 
-/// Traffic between daemons is not encrypted, so a non-loopback address needs `--insecure-listen`.
-pub(crate) fn check_exposure(address: IpAddr, insecure_listen: bool) -> Outcome {
+/// Unless TLS is enforced, a non-loopback address needs `--insecure-listen`.
+pub(crate) fn check_exposure(address: IpAddr, insecure_listen: bool, mode: SecurityMode) -> Outcome {
     if address.is_unspecified() || address.is_multicast() {
         let message =
             format!("{address} is not an address that other hosts can reach; pass one of this host's with --address");
         return Err(Failure::new(Code::Failed, message));
     }
-    if address.is_loopback() || insecure_listen {
+    if address.is_loopback() || insecure_listen || mode == SecurityMode::Enforced {
         return Ok(());
     }
     let message = format!(
-        "{address} can be reached from other machines, and traffic between daemons is not encrypted; pass \
-         --insecure-listen if that network is trusted, or --address 127.0.0.1 for a single-host cluster"
+        "{address} can be reached from other machines, and the cluster's security is {mode}; pass \
+         --insecure-listen if that network is trusted, or use a loopback address"
     );
     Err(Failure::new(Code::Failed, message))
 }
 
-pub(crate) fn warn_if_exposed(address: IpAddr) {
-    if !address.is_loopback() {
-        eprintln!("warning: traffic is not encrypted: anyone who reaches {address} can read and write every volume");
+pub(crate) fn warn_if_exposed(address: IpAddr, mode: SecurityMode) {
+    if !address.is_loopback() && mode != SecurityMode::Enforced {
+        eprintln!("warning: TLS is not enforced: anyone who reaches {address} can read and write every volume");
     }
+}
+
+/// Makes this command use the host's own credentials, whatever the environment names.
+pub(crate) fn use_own_credentials(layout: &Layout) {
+    cairn_identity::install(security::own(layout));
+}
+
+/// Creates the CA and the credentials of a new cluster. A cluster whose `cluster.json` was lost keeps what it has.
+pub(crate) fn create_credentials(
+    layout: &Layout,
+    node: &str,
+    control_plane: bool,
+    wanted: Option<Security>,
+) -> Outcome {
+    let mode = SecurityMode::from(wanted.unwrap_or_default());
+    let mut entries = std::fs::read_dir(layout.root()).into_iter().flatten().flatten();
+    if !entries.any(|entry| entry.path().join("MEMBER").exists()) {
+        return security::create(layout, node, control_plane, mode)
+            .map_err(|error| Failure::new(Code::Failed, error.to_string()));
+    }
+    match security_mode(layout)? {
+        found if wanted.is_some() && found != mode => {
+            let message = format!(
+                "--security {mode}: {} has the data of a cluster whose security is {found}",
+                layout.root().display()
+            );
+            Err(Failure::new(Code::Failed, format!("{message}; pass that mode, or choose another --dir")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The cluster's mode, as this host last saw it.
+pub(crate) fn security_mode(layout: &Layout) -> Result<SecurityMode, Failure> {
+    security::mode(layout).map_err(|error| Failure::new(Code::Failed, error.to_string()))
 }
 
 /// The source address of this host's route to `there`, if it has one. Sends no packet.
@@ -192,6 +247,7 @@ async fn wait_for_host(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome
         )
     })
     .await?;
+    readiness::certificate(&cluster.meta_endpoints()).await?;
     let metadata = Metadata::of_cluster(cluster)?;
     for member in cluster.members.iter().filter(|member| cluster.own_members.contains(&member.id)) {
         if !knows_leader(&member.address).await {
@@ -248,10 +304,11 @@ pub(crate) async fn resume(start: &Start, cluster: &Cluster, quiet: bool) -> Out
 fn roles_line(cluster: &Cluster) -> String {
     let mut parts: Vec<String> =
         cluster.own_members.iter().map(|id| format!("metadata member {id} of {}", cluster.members.len())).collect();
-    parts.push(match cluster.disks.len() {
-        0 => "no OSD yet (`cairn osd create PATH --size 100Gi`)".to_owned(),
-        1 => "1 OSD".to_owned(),
-        n => format!("{n} OSDs"),
+    parts.extend(match cluster.disks.len() {
+        0 if !cluster.trust.allows(Role::Osd) => None,
+        0 => Some("no OSD yet (`cairn osd create PATH --size 100Gi`)".to_owned()),
+        1 => Some("1 OSD".to_owned()),
+        n => Some(format!("{n} OSDs")),
     });
     parts.push("attach".to_owned());
     if let Some(node) = &cluster.orchestrator {

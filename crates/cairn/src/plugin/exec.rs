@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio_util::sync::CancellationToken;
 
@@ -15,6 +15,7 @@ use super::kubectl::{self, PodContainer};
 use super::route::{Options, Transfer, with_flags};
 use crate::admin::{Output, Source, frames, open_input};
 use crate::failure::{Code, Failure};
+use crate::pod_identity::loan::{Loan, ON_STDIN_ENV};
 
 /// In the pod: makes the end of standard input a SIGTERM.
 const STOP_ON_EOF: &str = "CAIRN_STOP_ON_EOF";
@@ -41,6 +42,7 @@ pub(crate) fn stop_with_plugin() {
 pub(super) async fn run(
     options: &Options,
     at: &PodContainer,
+    loan: Option<Loan>,
     args: Vec<String>,
     transfer: Transfer,
 ) -> Result<u8, Failure> {
@@ -54,6 +56,7 @@ pub(super) async fn run(
     let mut exec = kubectl::command(options);
     exec.args(["exec", "--stdin", "--namespace", &at.namespace, "--container", &at.container, &at.pod]);
     exec.args(["--", "env", ATTACH_SOCKET]).args(source.is_none().then(|| format!("{STOP_ON_EOF}=1")));
+    exec.args(loan.is_some().then(|| format!("{ON_STDIN_ENV}=1")));
     exec.arg("cairn").args(with_flags(args, (transfer != Transfer::None).then(|| "--framed".to_owned())));
     exec.process_group(0).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut child = kubectl::spawn(exec.stdout(if output.is_some() { Stdio::piped() } else { Stdio::inherit() }))?;
@@ -68,7 +71,7 @@ pub(super) async fn run(
     let ended = async { tokio::join!(received, relay_errors(stderr.expect("it is piped")), child.wait()) };
     let outcome = tokio::select! {
         (received, is_remote_code, status) = ended => conclude(received, is_remote_code, status.ok().and_then(|s| s.code())),
-        () = feed(stdin.expect("it is piped"), source, &stop) => {
+        () = feed(stdin.expect("it is piped"), loan, source, &stop) => {
             Err(Failure::new(Code::Unreachable, format!("interrupted; the command may still be running in pod {}", at.pod)))
         }
     };
@@ -80,9 +83,13 @@ pub(super) async fn run(
     Ok(code)
 }
 
-/// Sends an import, and keeps standard input open. Returns only if the command outlasts a stop.
-async fn feed(mut stdin: ChildStdin, source: Option<Source>, stop: &CancellationToken) {
+/// Sends a credential and an import, and keeps standard input open. Returns only if the command outlasts a stop.
+async fn feed(mut stdin: ChildStdin, loan: Option<Loan>, source: Option<Source>, stop: &CancellationToken) {
     let send = async {
+        if let Some(loan) = loan {
+            // After a broken pipe the command has ended, and says why.
+            let _ = stdin.write_all(&loan.to_line()).await;
+        }
         let Some(source) = source else { return stop.cancelled().await };
         match frames::send_import(source, &mut stdin).await {
             // After a broken pipe the command has ended, and says why.

@@ -12,6 +12,8 @@ use tokio::process::{Child, Command};
 
 use super::route::{Options, Place};
 use crate::failure::{Code, Failure};
+use crate::pod_identity::MEMBER_ENV;
+use crate::pod_identity::loan::Loan;
 
 const META_PORT: u16 = 7400;
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,6 +26,8 @@ pub(super) struct PodContainer {
     pub(super) namespace: String,
     pub(super) pod: String,
     pub(super) container: String,
+    /// It is a metadata member with the storage CA. Those of earlier releases have none.
+    pub(super) can_lend: bool,
 }
 
 #[derive(Deserialize)]
@@ -90,7 +94,8 @@ fn choose(pods: &[Pod], place: &Place) -> Result<Vec<PodContainer>, String> {
         let is_ready = pod.metadata.deletion_timestamp.is_none()
             && status.conditions.iter().flatten().any(|one| one.type_ == "Ready" && one.status == "True");
         let namespace = pod.namespace().unwrap_or_default();
-        let found = PodContainer { namespace, pod: pod.name_any(), container: container.name.clone() };
+        let can_lend = container.env.iter().flatten().any(|variable| variable.name == MEMBER_ENV);
+        let found = PodContainer { namespace, pod: pod.name_any(), container: container.name.clone(), can_lend };
         if is_ready { ready.push(found) } else { others.push(found) }
     }
     [ready, others].into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
@@ -101,6 +106,21 @@ fn choose(pods: &[Pod], place: &Place) -> Result<Vec<PodContainer>, String> {
         };
         format!("{what}; check --context, -n and `kubectl get pods -A -l app.kubernetes.io/part-of=cairn -o wide`")
     })
+}
+
+/// An admin credential with this name from the first member that answers. `None` if security is off. Also if none answers:
+/// the command may need no credential, and otherwise its own error says so.
+pub(super) async fn borrow(options: &Options, members: &[PodContainer], name: &str) -> Option<Loan> {
+    for member in members.iter().filter(|member| member.can_lend) {
+        let mut exec = command(options);
+        exec.args(["exec", "--namespace", &member.namespace, "--container", &member.container, &member.pod]);
+        exec.args(["--", "cairn", "pod-identity", "lend", name]).stdin(Stdio::null());
+        match capture(&mut exec, "cannot get an admin credential; this needs the permission pods/exec").await {
+            Ok(line) => return Loan::from_line(&line),
+            Err(failure) => eprintln!("{}: {failure}", member.pod),
+        }
+    }
+    None
 }
 
 /// A loopback address that leads to a metadata member until the child is dropped.

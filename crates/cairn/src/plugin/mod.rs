@@ -9,6 +9,7 @@ use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+use cairn_types::security::MAX_NAME_LEN;
 use clap::error::ErrorKind;
 use clap::{Args, Command, CommandFactory, FromArgMatches};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -17,9 +18,12 @@ pub(crate) use self::exec::stop_with_plugin;
 use self::route::{Options, Place, Route};
 use crate::Cli;
 use crate::failure::{Code, Failure, Outcome};
+use crate::pod_identity::loan::Loan;
 
 /// kubectl looks for a program of this name on the PATH.
 const NAME: &str = "kubectl-cairn";
+/// The name of the admin credential with which a command runs outside a member's pod.
+const PRINCIPAL: &str = "kubectl";
 
 const OPTIONS_HELP: &str = "\
 Cluster options:
@@ -76,7 +80,8 @@ pub(crate) fn run() -> Result<u8, Failure> {
     let code = runtime.block_on(async {
         match route {
             Route::Exec(place, transfer) => {
-                exec::run(&options, &kubectl::find(&options, &place).await?[0], args, transfer).await
+                let containers = kubectl::find(&options, &place).await?;
+                exec::run(&options, &containers[0], loan_for(&options, &place).await, args, transfer).await
             }
             Route::Offline => run_here(args).await,
             Route::Forwarded => crate::until_signal(forwarded(&options, args)).await,
@@ -91,6 +96,14 @@ pub(crate) fn run() -> Result<u8, Failure> {
     code
 }
 
+/// An attach pod has only its node's rights. A member's pod has an admin credential, and commands on disks need none.
+async fn loan_for(options: &Options, place: &Place) -> Option<Loan> {
+    let Place::Attach(node) = place else { return None };
+    let members = kubectl::find(options, &Place::Meta).await.ok()?;
+    let name: String = format!("{PRINCIPAL}@{node}").chars().take(MAX_NAME_LEN).collect();
+    kubectl::borrow(options, &members, &name).await
+}
+
 async fn run_here(args: Vec<String>) -> Result<u8, Failure> {
     let cli = Cli::from_arg_matches(&command().get_matches_from(args)).unwrap_or_else(|error| error.exit());
     sigpipe::reset();
@@ -99,6 +112,9 @@ async fn run_here(args: Vec<String>) -> Result<u8, Failure> {
 
 async fn forwarded(options: &Options, args: Vec<String>) -> Result<u8, Failure> {
     let members = kubectl::find(options, &Place::Meta).await?;
+    if let Some(loan) = kubectl::borrow(options, &members, PRINCIPAL).await {
+        loan.install()?;
+    }
     let mut forwards = futures::future::join_all(members.iter().map(|member| kubectl::forward(options, member))).await;
     let addresses: Vec<&str> = forwards.iter().flatten().map(|(_, address)| address.as_str()).collect();
     if addresses.is_empty() {

@@ -3,7 +3,7 @@
 use clap::ArgMatches;
 
 /// Commands that run in a pod, apart from the exceptions in [`route`].
-const IN_CLUSTER: [&str; 17] = [
+const IN_CLUSTER: [&str; 19] = [
     "status",
     "health",
     "volume",
@@ -21,6 +21,8 @@ const IN_CLUSTER: [&str; 17] = [
     "meta",
     "upgrade",
     "disk",
+    "security",
+    "tenant",
 ];
 
 /// The plugin's own options.
@@ -63,7 +65,8 @@ pub(super) fn is_offered(command: &str) -> bool {
     IN_CLUSTER.contains(&command) || ["explain", "example"].contains(&command)
 }
 
-/// Takes the options out, wherever they stand before `--`. After `explain`, `-n` is that command's own.
+/// Takes the options out, wherever they stand before `--`. After `explain`, `-n` is that command's own, and so is
+/// `--node` after `security`.
 pub(super) fn split(args: impl IntoIterator<Item = String>) -> Result<(Options, Vec<String>), String> {
     let (mut options, mut rest, mut args) = (Options::default(), Vec::new(), args.into_iter());
     while let Some(arg) = args.next() {
@@ -75,8 +78,10 @@ pub(super) fn split(args: impl IntoIterator<Item = String>) -> Result<(Options, 
             "-n" | "--namespace" if rest.first().is_none_or(|first| first != "explain") => &mut options.namespace,
             "--context" => &mut options.context,
             "--kubeconfig" => &mut options.kubeconfig,
-            "--node" => &mut options.node,
-            "--meta" | "--dir" => return Err(format!("{name} does not apply here; choose the cluster with --context")),
+            "--node" if rest.first().is_none_or(|first| first != "security") => &mut options.node,
+            "--meta" | "--dir" | "--credentials" => {
+                return Err(format!("{name} does not apply here; choose the cluster with --context"));
+            }
             "--" => {
                 rest.push(arg);
                 rest.extend(args);
@@ -112,7 +117,13 @@ pub(super) fn route(command: &ArgMatches, node: Option<&str>) -> Result<Route, S
     Ok(match (noun, verb) {
         ("example", _) | ("key", "generate") => Route::Offline,
         ("explain", _) => Route::Explain,
-        ("meta", "backup") | ("upgrade", "finalize") => Route::Forwarded,
+        ("meta", "backup") | ("upgrade", "finalize") | ("security", "issue") => Route::Forwarded,
+        ("security", "enrol" | "renew") => {
+            return Err("pods enrol and renew their certificates by themselves".to_owned());
+        }
+        ("security", _) if node.is_some() => {
+            return Err("write --node after `security revoke` or `reinstate`".to_owned());
+        }
         ("osd", "create") => return Err("disks are added with the chart's `osds`, or with `disk add`".to_owned()),
         ("upgrade", "host") => return Err("the daemons are upgraded with `helm upgrade`".to_owned()),
         ("osd" | "meta", "") | ("meta", "restore") => return unavailable(),
@@ -160,6 +171,17 @@ mod tests {
     }
 
     #[test]
+    fn security_commands_keep_their_own_node() {
+        assert_eq!(
+            split(words("security revoke --node a")),
+            Ok((Options::default(), words("security revoke --node a")))
+        );
+        assert_eq!(routed("security revoke --node a"), Ok(Route::Exec(Place::Meta, Transfer::None)));
+        assert_eq!(routed("security issue viewer:a --out d"), Ok(Route::Forwarded));
+        assert!(routed("--node a security status").is_err() && routed("security renew").is_err());
+    }
+
+    #[test]
     fn commands_run_where_their_files_and_devices_are() {
         let exec = |place, transfer| Ok(Route::Exec(place, transfer));
         assert_eq!(routed("osd tree"), exec(Place::Meta, Transfer::None));
@@ -176,15 +198,16 @@ mod tests {
 
     #[test]
     fn no_command_has_a_flag_of_the_plugin() {
-        fn check(command: &Command) {
+        fn check(noun: &str, command: &Command) {
             for argument in command.get_arguments() {
+                let long = argument.get_long().unwrap_or("");
                 let is_taken =
-                    ["namespace", "context", "kubeconfig", "node"].contains(&argument.get_long().unwrap_or(""));
+                    ["namespace", "context", "kubeconfig"].contains(&long) || (long == "node" && noun != "security");
                 assert!(!is_taken && argument.get_short() != Some('n'), "{command}: {argument}");
             }
-            command.get_subcommands().for_each(check);
+            command.get_subcommands().for_each(|command| check(noun, command));
         }
         let cli = crate::Cli::command();
-        IN_CLUSTER.iter().for_each(|name| check(cli.find_subcommand(name).unwrap()));
+        IN_CLUSTER.iter().for_each(|name| check(name, cli.find_subcommand(name).unwrap()));
     }
 }

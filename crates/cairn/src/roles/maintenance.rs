@@ -16,9 +16,11 @@ const MAX_DIRECTORIES: usize = 32;
 /// Flags of a guard.
 #[derive(Args)]
 pub(crate) struct OsdGuard {
+    #[command(flatten)]
+    pub(super) credentials: super::CredentialArgs,
     /// Metadata members as host:port, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
-    meta: Vec<String>,
+    pub(super) meta: Vec<String>,
     /// Serve /readyz on this address:port.
     #[arg(long)]
     health: SocketAddr,

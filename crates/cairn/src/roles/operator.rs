@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use clap::{ArgAction, Args};
 use tokio_util::sync::CancellationToken;
 
-use super::MetricsArgs;
+use super::CommonArgs;
 
 /// Flags of the operator. The cluster is that of KUBECONFIG, or the one that this pod runs in.
 #[derive(Args)]
 pub(crate) struct Operator {
     #[command(flatten)]
-    pub(super) page: MetricsArgs,
+    pub(super) common: CommonArgs,
     /// The namespace that Cairn is installed in.
     #[arg(long)]
     namespace: String,
@@ -20,7 +20,7 @@ pub(crate) struct Operator {
     leader_elect: String,
     /// Metadata members as host:port, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
-    meta: Vec<String>,
+    pub(super) meta: Vec<String>,
     /// Serve /healthz and /readyz on this address:port.
     #[arg(long)]
     health: Option<SocketAddr>,

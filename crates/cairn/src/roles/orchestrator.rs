@@ -8,7 +8,7 @@ use clap::Args;
 use ipnet::Ipv4Net;
 use tokio_util::sync::CancellationToken;
 
-use super::MetricsArgs;
+use super::CommonArgs;
 use super::candidate::Candidate;
 use crate::failure::{Failure, Outcome};
 
@@ -16,13 +16,13 @@ use crate::failure::{Failure, Outcome};
 #[derive(Args)]
 pub(crate) struct Apiserver {
     #[command(flatten)]
-    pub(super) page: MetricsArgs,
+    pub(super) common: CommonArgs,
     /// HTTPS listen address, as address:port.
     #[arg(long)]
     listen: SocketAddr,
     /// Endpoints of the store, which serves etcd's API, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
-    etcd: Vec<String>,
+    pub(super) etcd: Vec<String>,
     /// Server certificate file (PEM).
     #[arg(long)]
     cert: PathBuf,
@@ -47,7 +47,7 @@ pub(crate) struct Apiserver {
     /// Network for Service cluster IPs. It must not overlap any address of pods, nodes or their peers.
     #[arg(long, default_value_t)]
     service_cidr: cairn_apiserver::Subnet,
-    /// Allow a non-loopback listen address.
+    /// Has no effect: this daemon always uses TLS.
     #[arg(long)]
     insecure_listen: bool,
 }
@@ -58,7 +58,7 @@ pub(crate) struct Controllers {
     #[command(flatten)]
     candidate: Candidate,
     #[command(flatten)]
-    pub(super) page: MetricsArgs,
+    pub(super) common: CommonArgs,
     /// Kubeconfig file for the API server.
     #[arg(long)]
     kubeconfig: PathBuf,
@@ -80,7 +80,7 @@ pub(crate) struct Scheduler {
     #[command(flatten)]
     candidate: Candidate,
     #[command(flatten)]
-    pub(super) page: MetricsArgs,
+    pub(super) common: CommonArgs,
     /// Kubeconfig file for the API server.
     #[arg(long)]
     kubeconfig: PathBuf,
@@ -90,7 +90,7 @@ pub(crate) struct Scheduler {
 #[derive(Args)]
 pub(crate) struct Relay {
     #[command(flatten)]
-    pub(super) page: MetricsArgs,
+    pub(super) common: CommonArgs,
     /// The cluster's directory on this host.
     #[arg(long)]
     dir: PathBuf,
@@ -100,7 +100,7 @@ pub(crate) struct Relay {
 #[derive(Args)]
 pub(crate) struct Agent {
     #[command(flatten)]
-    pub(super) page: MetricsArgs,
+    pub(super) common: CommonArgs,
     /// This node's name.
     #[arg(long)]
     node: String,
@@ -155,7 +155,7 @@ pub(crate) struct Agent {
     /// CA certificate file for verifying clients.
     #[arg(long)]
     client_ca: PathBuf,
-    /// Allow a non-loopback listen address.
+    /// Has no effect: this daemon always uses TLS.
     #[arg(long)]
     insecure_listen: bool,
 }
@@ -163,7 +163,6 @@ pub(crate) struct Agent {
 pub(super) async fn apiserver(flags: Apiserver, stop: CancellationToken) -> Result<(), cairn_apiserver::Error> {
     let config = cairn_apiserver::Config {
         listen: flags.listen,
-        insecure_listen: flags.insecure_listen,
         etcd: flags.etcd.iter().map(|member| format!("http://{member}")).collect(),
         tls: TlsFiles { cert: flags.cert, key: flags.key, ca: flags.client_ca },
         token_key: flags.token_key,
@@ -205,7 +204,6 @@ pub(super) async fn agent(flags: Agent, stop: CancellationToken) -> Result<(), c
         // The API server reaches the agent where it listens.
         node_address: Some(flags.node_address.unwrap_or(flags.listen.ip())),
         listen: flags.listen,
-        insecure_listen: flags.insecure_listen,
         tls_certificate: flags.cert,
         tls_key: flags.key,
         client_ca: flags.client_ca,

@@ -3,7 +3,7 @@
 use cairn_host::{Cluster, Layout, readdress};
 use cairn_proto::meta::StatusRequest;
 
-use super::Up;
+use super::{Up, readiness};
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure};
 use crate::form;
@@ -18,7 +18,8 @@ pub(super) async fn apply(flags: &Up, layout: &Layout, cluster: &mut Cluster) ->
     let address = flags.address.or_else(|| readdress::planned_address(cluster));
     if let Some(address) = address.filter(|address| *address != network.address) {
         let insecure_listen = network.insecure_listen || flags.insecure_listen;
-        form::check_exposure(address, insecure_listen)?;
+        let mode = form::security_mode(layout)?;
+        form::check_exposure(address, insecure_listen, mode)?;
         if !readdress::is_local(address) {
             let message = format!("no interface of this host has the address {address}; add it to one first");
             return Err(Failure::new(Code::Failed, message));
@@ -37,7 +38,7 @@ pub(super) async fn apply(flags: &Up, layout: &Layout, cluster: &mut Cluster) ->
             let message = format!("{taken} is another metadata member's address; choose another --address");
             return Err(Failure::new(Code::Failed, message));
         }
-        form::warn_if_exposed(address);
+        form::warn_if_exposed(address, mode);
         changes.push(format!("this host moves from {} to {address}", network.address));
         if cluster.members.len() == cluster.own_members.len() {
             changes.push(format!("on each other host, run `cairn up --meta {}`", endpoints.join(",")));
@@ -47,6 +48,7 @@ pub(super) async fn apply(flags: &Up, layout: &Layout, cluster: &mut Cluster) ->
 }
 
 async fn find_members(flags: &Up, layout: &Layout, cluster: &mut Cluster) -> Result<Option<String>, Failure> {
+    readiness::certificate(&flags.meta).await?;
     let status = Metadata::at(&flags.meta)?.0.status(StatusRequest { confirmed: true }).await?;
     if let Some(own) = cluster.formed.as_ref().filter(|own| **own != status.cluster_id) {
         let message = format!(

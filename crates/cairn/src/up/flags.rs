@@ -5,9 +5,11 @@ use std::path::PathBuf;
 
 use cairn_host::cluster::{DEFAULT_RESTART_DELAY_MS, OsdDisk};
 use cairn_host::{Cluster, ClusterOptions, Layout};
+use cairn_types::security::SecurityMode;
 use clap::Args;
 
 use crate::failure::{Code, Failure, Outcome};
+use crate::form::{self, Security};
 use crate::size;
 
 const DEFAULT_OSD_SIZE: u64 = 10 << 30;
@@ -43,13 +45,17 @@ pub(crate) struct Up {
     /// yourself. Fixed at the first start.
     #[arg(long, conflicts_with = "storage_only")]
     external_csi: bool,
+    /// Whether the daemons use mutual TLS; by default `enforced`. After the first start, `cairn security` changes it.
+    #[arg(long, value_enum)]
+    pub(super) security: Option<Security>,
     /// Delay in milliseconds before a daemon that exited is restarted; by default 1000.
     #[arg(long)]
     restart_delay_ms: Option<u64>,
     /// Move a host that `cairn init` or `cairn join` set up to this IP address. The host may be running.
     #[arg(long)]
     pub(super) address: Option<IpAddr>,
-    /// With --address: allow an address that is not loopback. Anyone who reaches it can read and write every volume.
+    /// With --address: allow a non-loopback address in a cluster that does not enforce TLS. Anyone who reaches it then
+    /// has full access.
     #[arg(long, requires = "address")]
     pub(super) insecure_listen: bool,
     /// host:port of a metadata member, for a host that knows no member's current address. The host may be running.
@@ -86,7 +92,7 @@ impl Up {
 
     /// Applies the flags, other than the addresses, to the configuration in memory. Returns one line for each change.
     pub(super) fn apply(&self, layout: &Layout, cluster: &mut Cluster) -> Result<Vec<String>, Failure> {
-        self.check(cluster)?;
+        self.check(layout, cluster)?;
         let mut changes = Vec::new();
         for disk in cluster.disks.iter_mut().filter(|disk| disk.size.is_some()) {
             if let Some(wanted) = self.osd_size.filter(|wanted| disk.size != Some(*wanted)) {
@@ -116,7 +122,7 @@ impl Up {
     }
 
     /// Names every flag that cannot be applied.
-    fn check(&self, cluster: &Cluster) -> Outcome {
+    fn check(&self, layout: &Layout, cluster: &Cluster) -> Outcome {
         const ANOTHER: &str = "leave the flag out, or make another cluster with --dir";
         let (mut rejected, orchestrator) = (Vec::new(), cluster.orchestrator.as_ref());
         let members = cluster.members.len();
@@ -135,6 +141,15 @@ impl Up {
         }
         if let Some(node) = self.node.as_ref().filter(|node| **node != cluster.node) {
             rejected.push(format!("--node {node}: this node is `{}`, and cannot be renamed; {ANOTHER}", cluster.node));
+        }
+        if let Some(wanted) = self.security.map(SecurityMode::from) {
+            let mode = form::security_mode(layout)?;
+            let remedy = match wanted {
+                SecurityMode::Off => ANOTHER,
+                _ => "leave the flag out, and use `cairn security enable` and `cairn security enforce`",
+            };
+            rejected
+                .extend((wanted != mode).then(|| format!("--security {wanted}: this cluster's is {mode}; {remedy}")));
         }
         if self.storage_only && orchestrator.is_some() {
             rejected.push(format!("--storage-only: this cluster was made with the orchestrator; {ANOTHER}"));
@@ -260,6 +275,7 @@ mod tests {
             ("--node m", "cannot be renamed"),
             ("--storage-only", "made with the orchestrator"),
             ("--external-csi", "made without"),
+            ("--security enforced", "cairn security enable"),
             ("--address 192.0.2.1", "only loopback"),
         ] {
             let message = applied(FIRST, later).unwrap_err();

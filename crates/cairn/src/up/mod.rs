@@ -57,6 +57,7 @@ pub(crate) async fn up(options: Up) -> Outcome {
     };
     let layout = Layout::at(&options.dir).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
     let state = State::load(&layout)?.unwrap_or_default();
+    form::use_own_credentials(&layout);
     let cluster = match Cluster::load(&layout)? {
         Some(_) => change(&layout, &options, &state, &say).await?,
         None => create(&layout, &options, &state)?,
@@ -101,7 +102,9 @@ fn create(layout: &Layout, flags: &Up, state: &State) -> Result<Cluster, Failure
     if !flags.storage_only {
         cairn_host::runtime::check().map_err(failed)?;
     }
-    let mut cluster = Cluster::create(layout, &flags.options()?)?;
+    let options = flags.options()?;
+    form::create_credentials(layout, &options.node, options.orchestrator, flags.security)?;
+    let mut cluster = Cluster::create(layout, &options)?;
     // OSD files may remain from a cluster whose `cluster.json` was lost.
     supervisor::prepare(layout, &mut cluster, state)?;
     Ok(cluster)

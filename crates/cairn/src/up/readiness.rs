@@ -2,6 +2,7 @@
 
 use cairn_host::orchestrator::Orchestrator;
 use cairn_host::{Cluster, roles};
+use cairn_meta_client::renewal;
 use cairn_proto::meta::HealthCheck;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::CSINode;
@@ -9,7 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 
 use crate::admin::Metadata;
-use crate::failure::Outcome;
+use crate::failure::{Code, Failure, Outcome};
 use crate::kube::{self as verbs, Scope};
 use crate::start::Start;
 use crate::wait::{require, wait};
@@ -42,10 +43,26 @@ pub(crate) async fn members(start: &Start, cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
+/// Renews this command's certificate if it has expired while the host was off.
+pub(crate) async fn certificate(members: &[String]) -> Outcome {
+    let Some(credentials) = cairn_identity::installed() else { return Ok(()) };
+    let identity = || credentials.current().map_err(|error| Failure::new(Code::Failed, error.to_string()));
+    // A damaged directory is not waited for.
+    identity()?;
+    wait("this host's expired certificate to be renewed", async || {
+        if identity()?.is_some_and(|identity| identity.certificate.expires_at_s <= cairn_identity::now_s()) {
+            renewal::renew(members, &credentials).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
 /// Waits until a single-host cluster serves volumes.
 pub(super) async fn storage(start: &Start, cluster: &Cluster, say: &impl Fn(&str)) -> Outcome {
     let metadata = Metadata::of_cluster(cluster)?;
     members(start, cluster).await?;
+    certificate(&cluster.meta_endpoints()).await?;
     let leader = wait("the metadata members to elect a leader", async || {
         let status = metadata.status().await?;
         require(status.leader_id != 0, || {

@@ -51,6 +51,7 @@ pub(crate) async fn run(options: Host, target: &Target) -> Outcome {
     let start = Instant::now();
     let layout = up::existing(&target.dir)?;
     let cluster = up::described(&layout)?;
+    target.install_credentials()?;
     let path = binary.map_or_else(std::env::current_exe, Ok).map_err(Failure::while_("cannot find this binary"))?;
     let binary = Binary::inspect(&path).await?;
     let under_systemd = match State::running_supervisor(&layout)? {

@@ -1,14 +1,16 @@
-//! A daemon's metrics registry and its Prometheus endpoint: the text format over HTTP, on a loopback port or a Unix socket.
-//! The endpoint is off unless it is configured.
+//! A daemon's metrics registry and its Prometheus endpoint: the text format over HTTP, on a TCP port or a Unix socket.
+//! The endpoint is off unless it is configured. On TCP it uses the daemon's TLS credentials.
 //!
 //! There is no background work. A metric is either updated by its owner or computed when the endpoint is scraped, so metrics
 //! cost an idle daemon nothing.
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod outcomes;
 mod page;
 mod process;
 
+pub use access::{Access, RevocationCheck};
 pub use outcomes::Outcomes;
 pub use page::{Error, Listen, Metrics, install, installed};

@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_identity::stream::Stream;
+use cairn_types::security::SecurityMode;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -16,15 +18,16 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use prometheus_client::collector::Collector;
 use prometheus_client::registry::{Metric, Registry};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use crate::access::{Access, Refusal};
 use crate::process::Process;
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Maximum number of concurrent scrapes. Further clients wait.
-const MAX_SCRAPES: usize = 8;
+/// Maximum number of concurrent connections, including those in a handshake. Further clients wait.
+const MAX_CONNECTIONS: usize = 64;
 /// Time limit for one client's request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFIX: &str = "cairn";
@@ -32,7 +35,7 @@ const PREFIX: &str = "cairn";
 /// The address of the metrics endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Listen {
-    /// A loopback address. The endpoint has no authentication and no TLS.
+    /// A TCP address. Plaintext is served only if it is a loopback address.
     Tcp(SocketAddr),
     /// A unix socket.
     Unix(PathBuf),
@@ -48,14 +51,19 @@ impl FromStr for Listen {
                 false => Ok(Self::Unix(path.into())),
             };
         }
-        let wrong = || format!("`{text}` is neither 127.0.0.1:PORT nor unix:/path");
-        let address: SocketAddr = text.parse().map_err(|_| wrong())?;
-        match address.ip().is_loopback() {
-            true => Ok(Self::Tcp(address)),
-            false => Err(format!(
-                "{address} can be reached from other machines, and the metrics endpoint has no authentication; use a loopback \
-                 address or a unix socket, and let an agent on this host scrape it"
-            )),
+        text.parse().map(Self::Tcp).map_err(|_| format!("`{text}` is neither ADDRESS:PORT nor unix:/path"))
+    }
+}
+
+impl Listen {
+    /// Checks that a daemon can serve this address.
+    ///
+    /// # Errors
+    /// When it is not a loopback address, and the daemon has no credential directory.
+    pub fn check(&self, has_credentials: bool) -> Result<(), Error> {
+        match self {
+            Self::Tcp(address) if !address.ip().is_loopback() && !has_credentials => Err(Error::Exposed(*address)),
+            _ => Ok(()),
         }
     }
 }
@@ -63,7 +71,7 @@ impl FromStr for Listen {
 impl std::fmt::Display for Listen {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Tcp(address) => write!(f, "http://{address}/metrics"),
+            Self::Tcp(address) => write!(f, "{address}"),
             Self::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
@@ -75,6 +83,12 @@ pub enum Error {
     /// The address is in use or does not belong to this machine.
     #[error("cannot serve metrics on {0}: {1}")]
     Listen(Listen, std::io::Error),
+    /// The address needs TLS, and the daemon has no credentials.
+    #[error(
+        "{0} can be reached from other machines, and without --credentials the metrics endpoint has no authentication; \
+         pass --credentials, or use a loopback address or a unix socket"
+    )]
+    Exposed(SocketAddr),
 }
 
 /// A daemon's metrics registry. Clones share it.
@@ -132,22 +146,24 @@ impl Metrics {
     ///
     /// # Errors
     /// If the address cannot be bound.
-    pub async fn serve(self, listen: Listen, shutdown: CancellationToken) -> Result<(), Error> {
+    pub async fn serve(self, listen: Listen, access: Access, shutdown: CancellationToken) -> Result<(), Error> {
         let failed = |error| Error::Listen(listen.clone(), error);
-        let readers = Arc::new(Semaphore::new(MAX_SCRAPES));
+        let readers = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         tracing::info!(at = %listen, "serving metrics");
         match &listen {
             Listen::Tcp(address) => {
                 let listener = TcpListener::bind(address).await.map_err(failed)?;
                 while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
-                    self.spawn_connection(&readers, accepted.map(|(stream, _)| stream)).await;
+                    let accepted =
+                        accepted.map(|(tcp, _)| authenticate(tcp, access.clone(), address.ip().is_loopback()));
+                    self.spawn_connection(&readers, accepted).await;
                 }
             }
             Listen::Unix(path) => {
                 let _ = std::fs::remove_file(path);
                 let listener = UnixListener::bind(path).map_err(failed)?;
                 while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
-                    self.spawn_connection(&readers, accepted.map(|(stream, _)| stream)).await;
+                    self.spawn_connection(&readers, accepted.map(|(stream, _)| async { Some((stream, Ok(()))) })).await;
                 }
                 let _ = std::fs::remove_file(path);
             }
@@ -156,11 +172,12 @@ impl Metrics {
     }
 
     /// Serves one connection in its own task. Waits while the concurrency limit is reached.
-    async fn spawn_connection<S>(&self, readers: &Arc<Semaphore>, accepted: std::io::Result<S>)
+    async fn spawn_connection<S, F>(&self, readers: &Arc<Semaphore>, accepted: std::io::Result<F>)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        F: Future<Output = Option<(S, Result<(), Refusal>)>> + Send + 'static,
     {
-        let Ok(stream) = accepted else {
+        let Ok(authenticated) = accepted else {
             // Out of descriptors, most likely: wait for some to come back.
             tokio::time::sleep(Duration::from_millis(50)).await;
             return;
@@ -169,8 +186,9 @@ impl Metrics {
         let metrics = self.clone();
         tokio::spawn(async move {
             let _permit = permit;
+            let Some((stream, verdict)) = authenticated.await else { return };
             let service = service_fn(|request| {
-                let response = metrics.answer(&request);
+                let response = metrics.answer(&request, &verdict);
                 async { Ok::<_, Infallible>(response) }
             });
             let mut server = hyper::server::conn::http1::Builder::new();
@@ -180,10 +198,11 @@ impl Metrics {
         });
     }
 
-    fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
-        let (status, text) = match (request.method(), request.uri().path()) {
-            (&Method::GET, "/metrics") => (StatusCode::OK, self.text()),
-            (&Method::GET, _) => (StatusCode::NOT_FOUND, "not found; metrics are at /metrics\n".to_owned()),
+    fn answer(&self, request: &Request<Incoming>, verdict: &Result<(), Refusal>) -> Response<Full<Bytes>> {
+        let (status, text) = match (verdict, request.method(), request.uri().path()) {
+            (Err(refusal), ..) => (refusal.status, format!("{}\n", refusal.message)),
+            (_, &Method::GET, "/metrics") => (StatusCode::OK, self.text()),
+            (_, &Method::GET, _) => (StatusCode::NOT_FOUND, "not found; metrics are at /metrics\n".to_owned()),
             _ => (StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use GET\n".to_owned()),
         };
         let mut response = Response::new(Full::new(Bytes::from(text)));
@@ -194,6 +213,16 @@ impl Metrics {
     }
 }
 
+/// Completes the handshake, if there is one, and checks the client. `None`: the connection cannot be answered.
+async fn authenticate(tcp: TcpStream, access: Access, is_loopback: bool) -> Option<(Stream, Result<(), Refusal>)> {
+    let identity = access.credentials.as_ref().map_or(Ok(None), |credentials| credentials.current());
+    let identity = identity.inspect_err(|error| tracing::warn!(%error, "cannot serve metrics")).ok()?;
+    let accepted = cairn_identity::stream::accept(tcp, identity.as_deref()).await;
+    let (stream, peer) = accepted.inspect_err(|error| tracing::debug!(%error, "metrics handshake failed")).ok()?;
+    let mode = identity.map_or(SecurityMode::Off, |identity| identity.policy.mode);
+    Some((stream, access.check(peer, mode, is_loopback).await))
+}
+
 #[cfg(test)]
 mod tests {
     use prometheus_client::metrics::counter::Counter;
@@ -202,10 +231,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_loopback_and_sockets_are_listened_on() {
+    fn an_address_beyond_loopback_needs_credentials() {
         assert!(matches!("127.0.0.1:9100".parse(), Ok(Listen::Tcp(_))));
         assert!(matches!("unix:/run/x".parse(), Ok(Listen::Unix(_))));
-        assert!("0.0.0.0:9100".parse::<Listen>().unwrap_err().contains("no authentication"));
+        let exposed: Listen = "0.0.0.0:9100".parse().unwrap();
+        assert!(
+            exposed.check(true).is_ok() && exposed.check(false).unwrap_err().to_string().contains("no authentication")
+        );
         assert!(["", "9100", "unix:", "localhost:1"].iter().all(|text| text.parse::<Listen>().is_err()));
     }
 
@@ -218,7 +250,7 @@ mod tests {
         let apples = Counter::<u64>::default();
         metrics.add("apples", "Apples seen", apples.clone());
         apples.inc_by(3);
-        let served = tokio::spawn(metrics.serve(Listen::Unix(path.clone()), stop.clone()));
+        let served = tokio::spawn(metrics.serve(Listen::Unix(path.clone()), Access::default(), stop.clone()));
         let mut stream = loop {
             match tokio::net::UnixStream::connect(&path).await {
                 Ok(stream) => break stream,

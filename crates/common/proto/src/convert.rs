@@ -272,6 +272,9 @@ impl From<(VolumeId, &VolumeFence)> for meta::VolumeFence {
             limits: Some(fence.limits.into()).filter(|limits| *limits != meta::VolumeLimits::default()),
             moving: fence.moving,
             encrypted: fence.encrypted,
+            owner: fence.owner.as_ref().map(ToString::to_string).unwrap_or_default(),
+            principals: fence.principals.iter().map(|(generation, who)| (generation.0, who.to_string())).collect(),
+            parents: fence.parents.iter().map(|(of, id)| meta::SnapshotOf { volume: of.0, snapshot: id.0 }).collect(),
         }
     }
 }
@@ -288,6 +291,14 @@ impl From<meta::VolumeFence> for (VolumeId, VolumeFence) {
             limits: fence.limits.unwrap_or_default().into(),
             moving: fence.moving,
             encrypted: fence.encrypted,
+            // No caller can have a role that this build does not know, so leaving such a principal out denies nothing more.
+            owner: fence.owner.parse().ok(),
+            principals: fence
+                .principals
+                .iter()
+                .filter_map(|(g, who)| Some((Generation(*g), who.parse().ok()?)))
+                .collect(),
+            parents: fence.parents.iter().map(|parent| (VolumeId(parent.volume), SnapId(parent.snapshot))).collect(),
         };
         (VolumeId(fence.volume), config)
     }
@@ -383,6 +394,7 @@ impl From<&Attachment> for meta::Attachment {
             node: attachment.node.0.clone(),
             session: session_to(attachment.session),
             mode: meta::AttachMode::from(attachment.mode).into(),
+            principal: String::new(),
         }
     }
 }
@@ -465,6 +477,7 @@ impl From<&ClusterMap> for meta::MapUpdate {
             volumes: map.volumes.iter().map(|(id, fence)| (*id, fence).into()).collect(),
             settings: Some((&map.settings).into()),
             cluster_version: map.cluster_version.to_wire(),
+            security: (!map.security.is_off()).then(|| (&map.security).into()),
             ..Self::default()
         }
     }
@@ -532,6 +545,9 @@ pub fn apply_update(map: &mut ClusterMap, update: meta::MapUpdate) -> Result<boo
     map.pgs.extend(pgs);
     if let Some(settings) = update.settings {
         map.settings = settings.into();
+    }
+    if let Some(security) = &update.security {
+        map.security = security.into();
     }
     map.volumes.extend(update.volumes.into_iter().map(<(VolumeId, VolumeFence)>::from));
     Ok(true)
@@ -604,6 +620,9 @@ mod tests {
             limits: VolumeLimits { iops: 100, bandwidth: 1 << 20, burst_s: 5 },
             moving: true,
             encrypted: true,
+            owner: "tenant:a".parse().ok(),
+            principals: [(Generation(1), "node:b".parse().unwrap())].into(),
+            parents: vec![(VolumeId(3), SnapId(1))],
         };
         map.volumes.insert(VolumeId(7), fence);
         map

@@ -7,6 +7,7 @@
 
 pub mod convert;
 mod sectors;
+mod security;
 
 /// The gRPC header in which a client of the metadata service gives the newest cluster version that its build supports.
 /// Release 0.1.0 does not send it.
@@ -60,7 +61,7 @@ mod cairn {
         );
     }
     pub(crate) mod meta {
-        generated!(
+        sensitive_package!(
             /// `cairn.meta.v1`: the metadata service.
             v1, "cairn.meta.v1"
         );

@@ -14,6 +14,7 @@ pub mod map;
 pub mod peer;
 mod planted;
 pub mod scrub;
+pub mod security;
 pub mod size;
 pub mod version;
 pub mod volume;

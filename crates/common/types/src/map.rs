@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::peer::LogPoint;
+use crate::security::{Principal, Security};
 use crate::volume::VolumeLimits;
 use crate::{
     ClusterVersion, ConfVersion, Epoch, Feature, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId,
@@ -35,6 +36,9 @@ pub struct ClusterMap {
     /// Gates new formats and behaviour; see [`Self::allows`].
     #[serde(default)]
     pub cluster_version: ClusterVersion,
+    /// Whether connections need TLS, and which certificates are revoked.
+    #[serde(default, skip_serializing_if = "Security::is_off")]
+    pub security: Security,
 }
 
 /// Cluster-wide settings for data movement. Each maintenance flag disables one automatic action until it is unset.
@@ -291,6 +295,15 @@ pub struct VolumeFence {
     /// Its data is ciphertext. OSDs refuse reads and writes of a client that does not know this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
+    /// The tenant or backup program that owns it. This and the next two fields are empty while security is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Principal>,
+    /// The principal that may use each generation. A program that attached in plaintext has no entry.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub principals: BTreeMap<Generation, Principal>,
+    /// The snapshots that a clone reads from, and that its attached clients may therefore read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parents: Vec<(VolumeId, SnapId)>,
 }
 
 /// The lifecycle phase of a snapshot.

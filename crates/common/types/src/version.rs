@@ -60,6 +60,7 @@ features! {
     ReadOnlyReplay = 4, "read-only-replay", "read-only mounts of filesystems whose journal needs a replay";
     GrowingOsds = 4, "growing-osds", "OSDs that grow with their disks";
     Encryption = 5, "encryption", "encrypted volumes";
+    MutualTls = 6, "mutual-tls", "mutual TLS, roles and tenants";
 }
 
 /// The replicated number that gates every new format and behaviour. It never goes down.

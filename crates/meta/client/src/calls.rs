@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_identity::Credentials;
+use cairn_identity::grpc::Untrusted;
 use cairn_proto::meta;
 use cairn_types::map::ClusterMap;
 use cairn_types::{ClusterVersion, ConfVersion, Epoch, Generation, Incarnation, OsdId, PgId, SnapId, VolumeId};
@@ -89,11 +91,30 @@ impl MetaClient {
     /// A client of the members at these `host:port` addresses. Nothing is dialled before the first call. Must be
     /// called within a tokio runtime.
     ///
+    /// It uses the credentials of this process: by default the directory in the environment variable `CAIRN_CREDENTIALS`.
+    ///
     /// # Errors
     /// When an address is not of that form, or none is given.
     pub fn new<S: AsRef<str>>(endpoints: &[S]) -> Result<Self, MetaError> {
-        let endpoints = Endpoints::new(endpoints)?;
+        Self::with_credentials(endpoints, cairn_identity::installed())
+    }
+
+    /// The same with other credentials. `None` means plaintext.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn with_credentials<S: AsRef<str>>(
+        endpoints: &[S],
+        credentials: Option<Arc<Credentials>>,
+    ) -> Result<Self, MetaError> {
+        let endpoints = Endpoints::new(endpoints, credentials)?;
         Ok(Self { endpoints, mutations: Arc::new(Mutations::new()), request_id: None })
+    }
+
+    /// The client's credentials. A volume that is opened through it dials the OSDs with them.
+    #[must_use]
+    pub fn credentials(&self) -> Option<Arc<Credentials>> {
+        self.endpoints.credentials.clone()
     }
 
     /// The same client, whose calls carry this request id into the logs of the service.
@@ -428,7 +449,7 @@ impl MetaClient {
         F: Future<Output = Result<tonic::Response<P>, Status>>,
     {
         let start = Instant::now();
-        let mut pause = FIRST_PAUSE;
+        let (mut pause, mut untrusted) = (FIRST_PAUSE, 0);
         for attempts in 1.. {
             let (at, channel) = self.endpoints.current_channel();
             let request = self.labelled(make());
@@ -444,6 +465,17 @@ impl MetaClient {
                 Err(_) => Status::deadline_exceeded(format!("no answer within {} ms", per_attempt.as_millis())),
             };
             self.endpoints.fail_over(at);
+            // One member with a bad certificate is skipped like any other that fails.
+            let distrust = Untrusted::cause_of(&status);
+            untrusted = if distrust.is_some() { untrusted + 1 } else { 0 };
+            if let Some(cause) = distrust.as_ref().filter(|_| untrusted >= self.endpoints.len()) {
+                let message = format!("cannot connect to the metadata service at {}: {cause}", self.endpoints.names());
+                return Err(Failed {
+                    error: Status::unauthenticated(message).into(),
+                    session_expired: false,
+                    attempts,
+                });
+            }
             tracing::debug!(code = ?status.code(), message = status.message(), "attempt failed");
             if start.elapsed() + pause > timeout {
                 let error = match is_explained(&status) {
@@ -451,7 +483,7 @@ impl MetaClient {
                     false => MetaError::Unreachable {
                         endpoints: self.endpoints.names(),
                         waited_ms: start.elapsed().as_millis() as u64,
-                        last: status.message().to_owned(),
+                        last: distrust.unwrap_or_else(|| status.message().to_owned()),
                     },
                 };
                 return Err(Failed { error, session_expired: false, attempts });
@@ -536,4 +568,6 @@ mutating!(
     GrowOsdRequest,
     RewrapVolumeKeysRequest,
     RekeyVolumeRequest,
+    ChangeSecurityRequest,
+    GrantAttachRequest,
 );

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use cairn_identity::Credentials;
 use cairn_proto::meta::meta_client::MetaClient as Stub;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -32,6 +33,7 @@ pub(crate) struct Endpoints {
     leader: Arc<Mutex<Leader>>,
     /// Notified when the current member has answered a report.
     reported: Arc<Notify>,
+    pub(crate) credentials: Option<Arc<Credentials>>,
 }
 
 /// The leader that handled the last report.
@@ -50,9 +52,12 @@ struct Member {
 
 impl Endpoints {
     /// `host:port` each; nothing is dialled yet.
-    pub(crate) fn new<S: AsRef<str>>(addresses: &[S]) -> Result<Self, MetaError> {
+    pub(crate) fn new<S: AsRef<str>>(
+        addresses: &[S],
+        credentials: Option<Arc<Credentials>>,
+    ) -> Result<Self, MetaError> {
         let members: Result<Vec<Member>, MetaError> =
-            addresses.iter().map(|address| Member::new(address.as_ref())).collect();
+            addresses.iter().map(|address| Member::new(address.as_ref(), credentials.clone())).collect();
         let members = members?;
         if members.is_empty() {
             return Err(MetaError::BadEndpoint(String::new()));
@@ -62,7 +67,7 @@ impl Endpoints {
         let seeds = Arc::new(members.iter().map(|member| member.address.clone()).collect());
         let members = Arc::new(RwLock::new(Arc::new(members)));
         let current = Arc::new(AtomicUsize::new(start));
-        Ok(Self { seeds, members, current, leader: Arc::default(), reported: Arc::default() })
+        Ok(Self { seeds, members, current, leader: Arc::default(), reported: Arc::default(), credentials })
     }
 
     fn members(&self) -> Arc<Vec<Member>> {
@@ -137,8 +142,9 @@ impl Endpoints {
             return;
         }
         let known = |address: &String| before.iter().find(|member| member.address == *address).cloned();
+        let new = |address: &String| Member::new(address, self.credentials.clone()).ok();
         let members: Vec<Member> =
-            addresses.iter().filter_map(|address| known(address).or_else(|| Member::new(address).ok())).collect();
+            addresses.iter().filter_map(|address| known(address).or_else(|| new(address))).collect();
         let asked = self.asked();
         let at = members.iter().position(|member| member.address == asked).unwrap_or(0);
         *self.members.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(members);
@@ -156,21 +162,20 @@ pub(crate) fn stub(channel: Channel) -> Stub<Channel> {
 }
 
 impl Member {
-    fn new(address: &str) -> Result<Self, MetaError> {
+    fn new(address: &str, credentials: Option<Arc<Credentials>>) -> Result<Self, MetaError> {
         let wrong = || MetaError::BadEndpoint(address.to_owned());
         let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
         if host.is_empty() || port.parse::<u16>().is_err() {
             return Err(wrong());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| wrong())?;
-        let channel = endpoint
+        let endpoint = endpoint
             .connect_timeout(CONNECT)
-            .tcp_nodelay(true)
             // Detect a paused or unreachable member even while idle, well before the metadata service marks an OSD down whose
             // reports go through that member.
             .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE)
-            .connect_lazy();
+            .keep_alive_timeout(KEEP_ALIVE);
+        let channel = cairn_identity::grpc::channel(&endpoint, credentials);
         Ok(Self { address: address.to_owned(), channel })
     }
 }
@@ -181,15 +186,15 @@ mod tests {
 
     #[tokio::test]
     async fn only_host_and_port_is_an_endpoint() {
-        assert!(Endpoints::new(&["127.0.0.1:7401"]).is_ok());
+        assert!(Endpoints::new(&["127.0.0.1:7401"], None).is_ok());
         for wrong in ["", "localhost", ":7401", "h:x", "h:99999"] {
-            assert!(Endpoints::new(&[wrong]).is_err(), "{wrong}");
+            assert!(Endpoints::new(&[wrong], None).is_err(), "{wrong}");
         }
     }
 
     #[tokio::test]
     async fn a_member_is_passed_over_once_however_many_saw_it_fail() {
-        let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]).unwrap();
+        let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"], None).unwrap();
         let (at, _) = endpoints.current();
         endpoints.fail_over(at);
         endpoints.fail_over(at);
@@ -198,7 +203,7 @@ mod tests {
 
     #[tokio::test]
     async fn members_are_learnt_and_the_seeds_stay() {
-        let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
+        let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2"], None).unwrap();
         let before = endpoints.asked();
         endpoints.learn(vec!["127.0.0.1:3".to_owned(), "127.0.0.1:2".to_owned()]);
         assert_eq!(endpoints.names(), "127.0.0.1:3, 127.0.0.1:2, 127.0.0.1:1");
@@ -207,7 +212,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_that_is_out_of_reach_is_not_tried_with_every_report() {
-        let endpoints = Endpoints::new(&["h:1", "h:2", "h:3"]).unwrap();
+        let endpoints = Endpoints::new(&["h:1", "h:2", "h:3"], None).unwrap();
         let after = |passed_to| {
             endpoints.note_report(passed_to);
             endpoints.asked()

@@ -78,6 +78,7 @@ impl MetaError {
             Code::FailedPrecondition,
             Code::ResourceExhausted,
             Code::OutOfRange,
+            Code::PermissionDenied,
         ];
         matches!(self, Self::Refused { code, .. } if decided.contains(code))
     }

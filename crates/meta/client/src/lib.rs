@@ -13,9 +13,13 @@ mod error;
 mod extensions;
 mod map_watch;
 mod mutations;
+pub mod renewal;
+mod security;
 mod upgrade;
 
+pub use cairn_identity::Credentials;
 pub use calls::MetaClient;
 pub use error::MetaError;
 pub use map_watch::MapWatch;
+pub use security::policy_from;
 pub use upgrade::announce;

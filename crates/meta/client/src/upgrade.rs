@@ -107,7 +107,8 @@ async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sen
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let mut client = UpgradeClient::new(endpoint.connect_lazy());
+    let connect = || UpgradeClient::new(cairn_identity::grpc::channel(&endpoint, cairn_identity::installed()));
+    let mut client = connect();
     let mut changes = conditions::changes();
     let mut pause = FIRST_PAUSE;
     // The previous stream stays open until the next one is, so that the daemon is never missing at the member.
@@ -128,7 +129,7 @@ async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sen
             }
         } else {
             // The connection may be half-open, and a call on it would wait for TCP's retransmissions.
-            client = UpgradeClient::new(endpoint.connect_lazy());
+            client = connect();
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);

@@ -17,7 +17,7 @@ use crate::machine::{ApplyCtx, Machine};
 use crate::network_fence::checked_addresses;
 use crate::refusal::{Outcome, Refusal};
 use crate::state::StateRead;
-use crate::volume::{describe_volume, required, shown};
+use crate::volume::{describe_volume, name_principal, required, shown};
 use crate::{encryption, keys, record, relocation, sectors, snapshot};
 
 /// Prefix of node names that denote an administrative program. Such a program may attach a volume while it runs.
@@ -75,7 +75,7 @@ impl Machine {
         Ok(RegisterNodeReply {})
     }
 
-    fn check_node(&self, node: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_node(&self, node: &str) -> Result<(), Refusal> {
         if self.nodes.contains_key(node) || (node.starts_with(PROGRAM) && node.len() <= 253) {
             return Ok(());
         }
@@ -155,6 +155,7 @@ impl Machine {
         let before = record.clone();
         let stays = |node: &str| !request.node.is_empty() && node != request.node;
         record.publications.retain(|publication| stays(&publication.node));
+        record.granted_nodes.retain(|node| stays(node));
         let volume = record.volume.get_or_insert_default();
         volume.attachments.retain(|attachment| stays(&attachment.node));
         if record.volume != before.volume {
@@ -207,10 +208,15 @@ impl Machine {
             node: request.node.clone(),
             session: request.data_session.clone(),
             mode: request.mode,
+            principal: ctx.caller.as_ref().map(ToString::to_string).unwrap_or_default(),
         });
+        if !self.map.security.is_off() {
+            kept.iter_mut().for_each(name_principal);
+        }
         volume.attachments = kept;
         volume.restoring = request.restores;
         record.next_generation += 1;
+        record.granted_nodes.retain(|node| *node != request.node);
         self.write_attachments(ctx, &record)?;
         Ok(AttachReply { volume: Some(shown(&record)), generation, epoch: self.coming_epoch().0 })
     }
@@ -243,6 +249,7 @@ impl Machine {
                 return Err(Refusal::precondition(message).into());
             }
         };
+        record.granted_nodes.retain(|node| *node != ended.node);
         encryption::prune(&ctx.state, &mut record)?;
         self.write_attachments(ctx, &record)?;
         self.unpin(ctx, &parents)?;

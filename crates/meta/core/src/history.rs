@@ -23,6 +23,7 @@ pub(crate) struct Touched {
     pub(crate) pgs: BTreeSet<PgId>,
     pub(crate) volumes: BTreeSet<VolumeId>,
     /// Every update carries the settings and the cluster version, so this only starts a new epoch when they change.
+    /// It also stands for the security section, which only such an update carries.
     pub(crate) settings: bool,
 }
 
@@ -55,6 +56,7 @@ impl Touched {
             removed_pools: self.pools.iter().filter(|id| !map.pools.contains_key(id)).map(|id| id.0).collect(),
             settings: Some((&map.settings).into()),
             cluster_version: map.cluster_version.to_wire(),
+            security: (self.settings && !map.security.is_off()).then(|| (&map.security).into()),
             removed_volumes: self.volumes.iter().filter(|id| gone(id)).map(|id| id.0).collect(),
         }
     }

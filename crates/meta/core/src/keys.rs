@@ -33,6 +33,9 @@
 //! | `N` | `NetworkFencesRecord` |
 //! | `D` volume | the id of its record and its data since it moved to another pool, 8 bytes |
 //! | `a` lease, key | nothing: the key is attached to the lease |
+//! | `S` | `SecurityRecord`; this and the next two from cluster version 6 on |
+//! | `C` principal | `Credential` |
+//! | `A` id | `AuditEvent` |
 
 use cairn_types::{OsdId, PgId, PoolId, SnapId, VolumeId};
 
@@ -56,6 +59,9 @@ pub(crate) const SCRUBS: &[u8] = b"q";
 pub(crate) const POOL_RULES: &[u8] = b"w";
 pub(crate) const NETWORK_FENCES: &[u8] = b"N";
 pub(crate) const SCRUB_SCHEDULE: &[u8] = b"y";
+pub(crate) const SECURITY: &[u8] = b"S";
+pub(crate) const CREDENTIALS: &[u8] = b"C";
+pub(crate) const AUDIT_EVENTS: &[u8] = b"A";
 
 /// A client's session with the metadata service.
 pub(crate) type Session = [u8; 16];
@@ -67,6 +73,14 @@ fn join(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
         key.extend_from_slice(part);
     }
     key
+}
+
+pub(crate) fn credential(principal: &str) -> Vec<u8> {
+    join(b'C', &[principal.as_bytes()])
+}
+
+pub(crate) fn audit_event(id: u64) -> Vec<u8> {
+    join(b'A', &[&id.to_be_bytes()])
 }
 
 pub(crate) fn osd(id: OsdId) -> Vec<u8> {

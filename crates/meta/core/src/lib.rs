@@ -12,7 +12,9 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod attach;
+pub mod audit;
 mod backfills;
 mod capacity;
 mod change;
@@ -49,6 +51,7 @@ pub mod retention;
 mod rules;
 pub mod scrub;
 mod sectors;
+pub mod security;
 mod session;
 mod settings;
 mod snapshot;

@@ -11,11 +11,13 @@ use cairn_proto::convert::uuid_from;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
 use cairn_proto::meta::{
-    ClusterRecord, Command, CommandReply, ErrorCode, InitCluster, InitClusterReply, KvRecord, MapUpdate, MembersRecord,
-    MutesRecord, NetworkFencesRecord, NodeRecord, OsdRecord, Pg, Pool, PoolRules, Suspicion, Volume, VolumeRecord,
+    AuditEvent, ChangeSecurityReply, ClusterRecord, Command, CommandReply, ErrorCode, InitCluster, InitClusterReply,
+    KvRecord, MapUpdate, MembersRecord, MutesRecord, NetworkFencesRecord, NodeRecord, OsdRecord, Pg, Pool, PoolRules,
+    Suspicion, Volume, VolumeRecord,
 };
 use cairn_proto::mvccpb;
 use cairn_types::map::{ClusterMap, Osd, PgConfig};
+use cairn_types::security::Principal;
 use cairn_types::{ClusterVersion, Epoch, OsdId, PgId, PoolId, VolumeId};
 use prost::Message;
 use uuid::Uuid;
@@ -28,9 +30,10 @@ use crate::keys;
 use crate::record::{self, name_of};
 use crate::refusal::{Corrupt, Failure, Outcome, Refusal};
 use crate::scrub::Scrubs;
+use crate::security::{self, SecurityState};
 use crate::session::{Admission, Sessions};
 use crate::state::{Batch, Overlay, StateRead};
-use crate::{snapshot, version, volume};
+use crate::{audit, snapshot, version, volume};
 
 /// The result of applying one command.
 #[derive(Clone, Debug, PartialEq)]
@@ -45,6 +48,7 @@ pub struct Applied {
 
 /// A change that watchers are notified of.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "a command has one or two events, and they are not kept")]
 pub enum Event {
     /// The cluster map has a new epoch; the delta leads there from the one before.
     Map(MapUpdate),
@@ -134,6 +138,7 @@ pub struct Machine {
     pub(crate) members: MembersRecord,
     pub(crate) mutes: MutesRecord,
     pub(crate) fences: NetworkFencesRecord,
+    pub(crate) security: SecurityState,
     pub(crate) index: Index,
     pub(crate) fenced_at: Epoch,
     sessions: Sessions,
@@ -146,12 +151,14 @@ pub(crate) struct ApplyCtx<'a> {
     pub(crate) touched: Touched,
     pub(crate) events: Vec<Event>,
     pub(crate) now_s: u64,
+    /// `None`: a plaintext caller, or the service itself.
+    pub(crate) caller: Option<Principal>,
 }
 
 impl<'a> ApplyCtx<'a> {
     /// Starts a command on this state. Dropping it without taking its batch makes it a dry run.
     pub(crate) fn on(state: &'a dyn StateRead) -> Self {
-        Self { state: Overlay::new(state), touched: Touched::default(), events: Vec::new(), now_s: 0 }
+        Self { state: Overlay::new(state), touched: Touched::default(), events: Vec::new(), now_s: 0, caller: None }
     }
 }
 
@@ -191,6 +198,7 @@ impl Machine {
             members: record::load(state, keys::MEMBERS)?.unwrap_or_default(),
             mutes: record::load(state, keys::MUTES)?.unwrap_or_default(),
             fences: record::load(state, keys::NETWORK_FENCES)?.unwrap_or_default(),
+            security: SecurityState::open(state)?,
             index: Index::default(),
             fenced_at: Epoch::default(),
             sessions: Sessions::open(state)?,
@@ -202,6 +210,7 @@ impl Machine {
             machine.map.min_protocol = machine.cluster.min_protocol as u16;
         }
         machine.map.settings = machine.cluster.settings.unwrap_or_default().into();
+        machine.map.security = machine.security.record.map.as_ref().map(Into::into).unwrap_or_default();
         machine.read_map(state)?;
         Ok(machine)
     }
@@ -242,7 +251,8 @@ impl Machine {
                 self.tallies.entry(PoolId(shown.pool)).or_default().add(&shown);
                 self.index_trashed(&shown);
             }
-            if let Some(fence) = volume::fence_of(&record) {
+            self.note_owner(&record);
+            if let Some(fence) = volume::fence_of(&record, !self.map.security.is_off()) {
                 self.index.note_fence(shown.data_id(), Some(&fence));
                 self.map.volumes.insert(shown.data_id(), fence);
             }
@@ -290,6 +300,7 @@ impl Machine {
         let (seq, acked_through) = (command.seq, command.acked_through);
         // Before the cluster is initialized, no reply is stored. A later retry counts as a new request.
         let decided = self.cluster().is_some() || matches!(command.payload, Some(Payload::InitCluster(_)));
+        let audited = self.audit_event_of(state, &command);
         let reply = match self.perform(&mut ctx, command) {
             Ok(answer) => CommandReply { index, result: Some(answer) },
             Err(Failure::Corrupt(corrupt)) => return Err(corrupt),
@@ -298,6 +309,12 @@ impl Machine {
                 CommandReply { index, result: Some(Answer::Error(refusal.into())) }
             }
         };
+        if let Some(mut event) = audited {
+            if let Some(Answer::Error(error)) = &reply.result {
+                event.error.clone_from(&error.message);
+            }
+            self.append_audit_event(&mut ctx, &event);
+        }
         self.publish_map(&mut ctx);
         crate::kv::prune(self, &mut ctx)?;
         if self.cluster != cluster {
@@ -313,6 +330,17 @@ impl Machine {
         Ok(Applied { batch: ctx.state.into_batch(), reply, events: ctx.events })
     }
 
+    /// The service's own commands have no request id, and are not audited.
+    fn audit_event_of(&self, state: &dyn StateRead, command: &Command) -> Option<AuditEvent> {
+        let payload = command.payload.as_ref().filter(|_| !command.request_id.is_empty())?;
+        if self.map.security.is_off() && !matches!(payload, Payload::ChangeSecurity(_)) {
+            return None;
+        }
+        let (action, target) = audit::describe(Some(state), payload)?;
+        let (principal, request_id) = (command.principal.clone(), command.request_id.clone());
+        Some(AuditEvent { principal, action: action.to_owned(), target, request_id, ..AuditEvent::default() })
+    }
+
     fn repeat(&self, state: &dyn StateRead, id: &keys::Session, seq: u64) -> Result<Applied, Corrupt> {
         let key = keys::reply(id, seq);
         let reply = record::load(state, &key)?.ok_or_else(|| Corrupt::new(name_of(&key), "a kept reply", "nothing"))?;
@@ -321,7 +349,7 @@ impl Machine {
 
     fn perform(&mut self, ctx: &mut ApplyCtx<'_>, command: Command) -> Outcome<Answer> {
         self.check_version(&command)?;
-        let payload = command.payload.ok_or_else(|| {
+        let mut payload = command.payload.ok_or_else(|| {
             Refusal::new(ErrorCode::UnsupportedVersion, "the command carries nothing that this version knows")
         })?;
         if let Payload::InitCluster(request) = payload {
@@ -332,7 +360,13 @@ impl Machine {
                 .remedy("wait until the first leader is elected")
                 .into());
         }
+        if !command.principal.is_empty() {
+            let caller = security::parse(&command.principal)?;
+            self.authorize(&ctx.state, &caller, &mut payload)?;
+            ctx.caller = Some(caller);
+        }
         let plain = snapshot::Options::default();
+        let done = || Answer::ChangeSecurity(ChangeSecurityReply::default());
         Ok(match payload {
             Payload::InitCluster(_) => unreachable!("answered above"),
             Payload::RaiseClusterVersion(r) => Answer::RaiseClusterVersion(self.raise_cluster_version(ctx, r)?),
@@ -395,6 +429,14 @@ impl Machine {
             Payload::AdvanceUptime(r) => Answer::PurgeTrash(self.advance_uptime(ctx, r)?),
             Payload::RewrapVolumeKeys(r) => Answer::RewrapVolumeKeys(self.rewrap_volume_keys(ctx, &r)?),
             Payload::RekeyVolume(r) => Answer::EnterPool(self.rekey_volume(ctx, r)?),
+            Payload::ChangeSecurity(r) => Answer::ChangeSecurity(self.change_security(ctx, r)?),
+            Payload::RecordCredential(r) => self.record_credential(ctx, r).map(|()| done())?,
+            Payload::GrantAttach(r) => self.grant_attach(ctx, r).map(|()| done())?,
+            Payload::AdoptPolicy(r) => self.adopt_policy(ctx, r).map(|()| done())?,
+            Payload::RecordAuditEvent(r) => {
+                self.append_audit_event(ctx, &r);
+                done()
+            }
             Payload::KvPut(_)
             | Payload::KvDeleteRange(_)
             | Payload::KvTxn(_)
@@ -412,6 +454,13 @@ impl Machine {
                 .map_err(|_| Refusal::invalid("the lowest protocol version must fit 16 bits"))?;
             if cluster.is_nil() {
                 return Err(Refusal::invalid("the nil uuid names no cluster").into());
+            }
+            if let Some(policy) = &request.security {
+                // It is the first policy, whatever the members' directories have seen.
+                self.adopt_policy(ctx, policy.clone())?;
+                self.security.record.restored_at_s = 0;
+                self.write_security(ctx);
+                ctx.touched = Touched::default();
             }
             self.cluster.cluster = request.cluster.clone();
             self.cluster.min_protocol = min_protocol.into();

@@ -180,7 +180,7 @@ impl Machine {
     }
 
     /// The volumes that are attached.
-    fn held(&self) -> Vec<VolumeId> {
+    pub(crate) fn held(&self) -> Vec<VolumeId> {
         let held = self.map.volumes.iter().filter(|(_, fence)| !fence.generations.is_empty());
         held.map(|(id, _)| *id).collect()
     }

@@ -78,6 +78,19 @@ pub fn required_volume(state: &dyn StateRead, by: Option<&VolumeRef>) -> Outcome
 /// # Errors
 /// When the token or the pool is unknown.
 pub fn volumes(machine: &Machine, state: &dyn StateRead, request: &ListVolumesRequest) -> Outcome<ListVolumesReply> {
+    volumes_of(machine, state, request, None)
+}
+
+/// The same, of one owner or of all.
+///
+/// # Errors
+/// When the token or the pool is unknown.
+pub fn volumes_of(
+    machine: &Machine,
+    state: &dyn StateRead,
+    request: &ListVolumesRequest,
+    owner: Option<&str>,
+) -> Outcome<ListVolumesReply> {
     let pool = match request.pool.as_str() {
         "" => None,
         name => {
@@ -93,6 +106,7 @@ pub fn volumes(machine: &Machine, state: &dyn StateRead, request: &ListVolumesRe
             && !record.retired
             && shown.trashed.is_some() == request.trash
             && pool.is_none_or(|pool| pool.0 == shown.pool)
+            && owner.is_none_or(|owner| owner == shown.owner)
             && request.labels.iter().all(has);
         Ok(wanted.then(|| Entry::single(shown.data_id().0, shown)))
     })?;
@@ -156,6 +170,18 @@ pub fn volume_groups(state: &dyn StateRead, request: &ListVolumeGroupsRequest) -
 /// # Errors
 /// When the token or the volume is unknown.
 pub fn snapshots(state: &dyn StateRead, request: &ListSnapshotsRequest) -> Outcome<ListSnapshotsReply> {
+    snapshots_of(state, request, None)
+}
+
+/// The same, of one owner or of all.
+///
+/// # Errors
+/// When the token or the volume is unknown.
+pub fn snapshots_of(
+    state: &dyn StateRead,
+    request: &ListSnapshotsRequest,
+    owner: Option<&str>,
+) -> Outcome<ListSnapshotsReply> {
     let volume = match &request.volume {
         None => None,
         // A deleted volume may still have snapshots.
@@ -167,6 +193,7 @@ pub fn snapshots(state: &dyn StateRead, request: &ListSnapshotsRequest) -> Outco
         let shown = snapshot::shown(&record);
         let hidden = record.retired || shown.phase() == SnapshotPhase::Going;
         let wanted = !hidden && volume.is_none_or(|volume| volume == shown.volume);
+        let wanted = wanted && (owner.is_none() || owner == Some(&crate::access::snapshot_owner(state, &shown)?));
         let shown = wanted.then(|| snapshot::with_volume_name(state, shown)).transpose()?;
         Ok(shown.map(|shown| Entry::single(shown.id, shown)))
     })?;

@@ -31,6 +31,11 @@ pub fn feature_of(payload: &Payload) -> Option<Feature> {
         }
         Payload::GrowOsd(_) => Some(Feature::GrowingOsds),
         Payload::AdvanceUptime(_) => Some(Feature::ObservedRetention),
+        Payload::ChangeSecurity(_)
+        | Payload::RecordCredential(_)
+        | Payload::GrantAttach(_)
+        | Payload::RecordAuditEvent(_)
+        | Payload::AdoptPolicy(_) => Some(Feature::MutualTls),
         _ => None,
     }
 }

@@ -4,16 +4,20 @@
 //! A volume enters the map with its first attachment. Before that it has no data, and no OSD needs to know it. Its fence then
 //! stays in the map until it is purged, and is empty while the volume is detached. Generations and ids are never reused.
 
+use std::collections::BTreeSet;
+
 use cairn_proto::convert::{attach_mode_from, snap_phase};
 use cairn_proto::meta::{
-    CreateVolumeReply, CreateVolumeRequest, DeleteVolumeReply, DeleteVolumeRequest, ErrorCode, ReportPurgedReply,
-    ReportPurgedRequest, ResizeVolumeReply, ResizeVolumeRequest, SnapshotPhase, SnapshotRecord, Trashed, Volume,
-    VolumeLimits, VolumeRecord, VolumeRef, snapshot_ref, volume_ref,
+    Attachment, CreateVolumeReply, CreateVolumeRequest, DeleteVolumeReply, DeleteVolumeRequest, ErrorCode,
+    ReportPurgedReply, ReportPurgedRequest, ResizeVolumeReply, ResizeVolumeRequest, SnapshotPhase, SnapshotRecord,
+    Trashed, Volume, VolumeLimits, VolumeRecord, VolumeRef, snapshot_ref, volume_ref,
 };
 use cairn_types::map::{Pool, VolumeFence};
+use cairn_types::security::{Principal, Role};
 use cairn_types::volume::AttachMode;
 use cairn_types::{BLOCK_SIZE, Feature, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId};
 
+use crate::attach::PROGRAM;
 use crate::capacity::{available, has_space, human};
 use crate::change;
 use crate::encryption::Requested;
@@ -26,8 +30,8 @@ use crate::{keys, record, snapshot, volume_group};
 /// The largest volume: 1 PiB.
 const MAX_SIZE: u64 = 1 << 50;
 
-/// The fence that OSDs enforce for a volume; `None` if it was never attached.
-pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
+/// The fence that OSDs enforce for a volume; `None` if it was never attached. `secure`: security is enabled.
+pub(crate) fn fence_of(record: &VolumeRecord, secure: bool) -> Option<VolumeFence> {
     let volume = record.volume.as_ref()?;
     if record.next_generation <= 1 && record.snapshots.is_empty() {
         return None;
@@ -37,7 +41,7 @@ pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
     // An exclusive writer may still write below a snapshot that is being taken. After a restore, it must never write below a
     // layer that disks may hold.
     let shared = volume.attachments.iter().any(|a| attach_mode_from(a.mode) == Ok(AttachMode::Shared));
-    Some(VolumeFence {
+    let mut fence = VolumeFence {
         pool: PoolId(volume.pool),
         generations: volume.attachments.iter().map(|a| Generation(a.generation)).collect(),
         read_only: readers.map(|a| Generation(a.generation)).collect(),
@@ -47,7 +51,29 @@ pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
         limits: volume.limits.unwrap_or_default().into(),
         moving: !volume.moves_to.is_empty(),
         encrypted: volume.key_id != 0,
-    })
+        ..VolumeFence::default()
+    };
+    if secure {
+        fence.owner = volume.owner.parse().ok();
+        let principal = |a: &Attachment| Some((Generation(a.generation), principal_of(a)?));
+        fence.principals = volume.attachments.iter().filter_map(principal).collect();
+        let own = volume.parents.iter().map(|parent| (parent.volume, parent.snapshot));
+        let all: BTreeSet<_> = own.chain(record.snapshot_parents.iter().map(|of| (of.volume, of.snapshot))).collect();
+        fence.parents = all.into_iter().map(|(volume, snapshot)| (VolumeId(volume), SnapId(snapshot))).collect();
+    }
+    Some(fence)
+}
+
+/// The principal that may use an attachment.
+pub(crate) fn principal_of(attachment: &Attachment) -> Option<Principal> {
+    attachment.principal.parse().ok()
+}
+
+/// Gives an attachment that a node made in plaintext to that node.
+pub(crate) fn name_principal(attachment: &mut Attachment) {
+    if attachment.principal.is_empty() && !attachment.node.starts_with(PROGRAM) {
+        attachment.principal = format!("{}:{}", Role::Node, attachment.node);
+    }
 }
 
 /// Under which id a volume's record, its fence and its objects are found.
@@ -104,6 +130,10 @@ pub(crate) fn trashed(record: &VolumeRecord) -> Option<Trashed> {
 /// The public part of a record.
 pub(crate) fn shown(record: &VolumeRecord) -> Volume {
     let mut volume = record.volume.clone().unwrap_or_default();
+    // OSDs detect repeated writes by the session, so a client that knew another's could suppress its writes.
+    for attachment in volume.attachments.iter_mut().filter(|attachment| !attachment.principal.is_empty()) {
+        attachment.session = vec![0; 16].into();
+    }
     volume.published_nodes = record.publications.iter().map(|p| p.node.clone()).collect();
     volume.snapshots = record.snapshots.iter().filter(|mark| mark.phase() != SnapshotPhase::Going).count() as u32;
     volume
@@ -191,6 +221,7 @@ impl Machine {
             source_snapshot: source.filter(|_| self.map.allows(Feature::DeepClones)).map_or(0, source_id),
             sector_size: sector_size.unwrap_or(source.map_or(0, |source| snapshot::shown(source).sector_size)),
             key_id,
+            owner: ctx.caller.as_ref().and_then(crate::access::owner_of).unwrap_or_default(),
             ..Volume::default()
         };
         ctx.state.put(keys::volume_name(&volume.name), id.0.to_be_bytes().to_vec());
@@ -326,6 +357,7 @@ impl Machine {
     pub(crate) fn purge_volume(&mut self, ctx: &mut ApplyCtx<'_>, record: &mut VolumeRecord) {
         let id = data_of(record);
         if record.next_generation <= 1 {
+            self.security.owned.remove(&id);
             erase(ctx, record);
             if self.map.volumes.remove(&id).is_some() {
                 ctx.touched.volumes.insert(id);

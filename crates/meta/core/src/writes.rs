@@ -1,8 +1,8 @@
 //! Map updates. Each function changes the in-memory map, the stored record and the delta together.
 
-use cairn_proto::meta::{OsdRecord, Pg, Pool, VolumeRecord};
+use cairn_proto::meta::{OsdRecord, Pg, Pool, SnapshotOf, SnapshotPhase, VolumeRecord};
 use cairn_types::map::{Osd, PgConfig};
-use cairn_types::{Epoch, PgId};
+use cairn_types::{Epoch, PgId, SnapId};
 
 use crate::machine::{ApplyCtx, Machine};
 use crate::{keys, record, volume};
@@ -62,9 +62,25 @@ impl Machine {
         };
     }
 
+    /// A flattened clone's earlier snapshots still read its former parents, so its fence must list those. A volume only ever
+    /// loses parents while it has snapshots, so the oldest snapshot has them all. `None`: the record is up to date.
+    fn with_snapshot_parents(&self, ctx: &ApplyCtx<'_>, record: &VolumeRecord) -> Option<VolumeRecord> {
+        if self.map.security.is_off() {
+            return None;
+        }
+        let oldest = record.snapshots.iter().find(|mark| mark.phase() != SnapshotPhase::Going);
+        let oldest = oldest.and_then(|mark| record::snapshot(&ctx.state, SnapId(mark.id)).ok()?);
+        let parents = oldest.iter().flat_map(|snapshot| &snapshot.parents);
+        let snapshot_parents: Vec<_> =
+            parents.map(|of| SnapshotOf { volume: of.volume, snapshot: of.snapshot }).collect();
+        (snapshot_parents != record.snapshot_parents).then(|| VolumeRecord { snapshot_parents, ..record.clone() })
+    }
+
     /// Also brings the map's fence in line with the record.
     pub(crate) fn write_volume(&mut self, ctx: &mut ApplyCtx<'_>, record: &VolumeRecord) {
         let id = volume::data_of(record);
+        let completed = self.with_snapshot_parents(ctx, record);
+        let record = completed.as_ref().unwrap_or(record);
         // The command has just read this record, so it can be read.
         if self.map.volumes.get(&id).is_some_and(|fence| !fence.generations.is_empty())
             && let Ok(Some(before)) = record::volume(&ctx.state, id)
@@ -74,7 +90,8 @@ impl Machine {
         self.index.count_attachments(record, 1);
         record::store(&mut ctx.state, keys::volume(id), record);
         self.note_publications(record);
-        let fence = volume::fence_of(record);
+        self.note_owner(record);
+        let fence = volume::fence_of(record, !self.map.security.is_off());
         if fence.as_ref() != self.map.volumes.get(&id) {
             ctx.touched.volumes.insert(id);
             match fence {

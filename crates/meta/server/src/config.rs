@@ -2,9 +2,14 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_identity::Credentials;
 use cairn_types::ClusterVersion;
+use cairn_types::security::SecurityMode;
+
+use crate::TokenReviewer;
 
 /// Configuration of one metadata member.
 #[derive(Clone, Debug)]
@@ -27,8 +32,12 @@ pub struct Config {
     pub peers: Vec<String>,
     /// The address given to peers on joining; empty: the listen address.
     pub advertise: String,
-    /// Allows a listen address that is not loopback. Any client that reaches it has full access.
+    /// Allows a listen address that is not loopback without enforced TLS. Any client that reaches it then has full access.
     pub insecure_listen: bool,
+    /// The member's credential directory, which also has the CA. `None`: it never uses TLS.
+    pub credentials: Option<Arc<Credentials>>,
+    /// Lets Kubernetes pods enrol.
+    pub token_reviewer: Option<Arc<dyn TokenReviewer>>,
     /// Interval between a leader's heartbeats, and the length of a Raft tick.
     pub heartbeat: Duration,
     /// Election timeout. A follower starts an election after one to two times this long without a leader.
@@ -57,6 +66,8 @@ impl Config {
             peers: Vec::new(),
             advertise: String::new(),
             insecure_listen: false,
+            credentials: None,
+            token_reviewer: None,
             heartbeat: Duration::from_millis(100),
             election: Duration::from_millis(1000),
             osd_silence: Duration::from_secs(5),
@@ -99,10 +110,15 @@ impl Config {
         let bad = |cause: String| ConfigError::Listen { listen: self.listen.clone(), cause };
         let address = self.listen.to_socket_addrs().map_err(|e| bad(e.to_string()))?.next();
         let address = address.ok_or_else(|| bad("it resolves to no address".to_owned()))?;
-        match address.ip().is_loopback() || self.insecure_listen {
+        match address.ip().is_loopback() || self.insecure_listen || self.enforces_tls() {
             true => Ok(address),
             false => Err(ConfigError::Exposed(address)),
         }
+    }
+
+    pub(crate) fn enforces_tls(&self) -> bool {
+        let identity = self.credentials.as_ref().and_then(|own| own.current().ok()?);
+        identity.is_some_and(|identity| identity.policy.mode == SecurityMode::Enforced)
     }
 
     pub(crate) fn election_ticks(&self) -> usize {

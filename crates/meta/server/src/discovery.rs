@@ -22,9 +22,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
-use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Endpoint, Server};
 
+use crate::access::Access;
 use crate::config::Config;
 use crate::disk::MemberFile;
 use crate::services::errors::REASON;
@@ -71,11 +71,11 @@ pub(crate) async fn discover(config: &mut Config, listener: &TcpListener) -> std
     let is_first = config.peers.first() == Some(&own);
     let decided = CancellationToken::new();
     let deciding = async {
-        let startup = decide(&config.dir, &own, is_first, &others).await;
+        let startup = decide(config, &own, is_first, &others).await;
         decided.cancel();
         startup
     };
-    let (startup, answered) = tokio::join!(deciding, answer(&config.dir, listener, decided.clone()));
+    let (startup, answered) = tokio::join!(deciding, answer(config, listener, decided.clone()));
     answered?;
     match startup {
         Startup::Begin => (config.id, config.members) = (1, vec![(1, own)]),
@@ -84,11 +84,11 @@ pub(crate) async fn discover(config: &mut Config, listener: &TcpListener) -> std
     Ok(())
 }
 
-async fn decide(dir: &Path, own: &str, is_first: bool, others: &[String]) -> Startup {
+async fn decide(config: &Config, own: &str, is_first: bool, others: &[String]) -> Startup {
     let mut complained = (Vec::new(), None);
     loop {
-        let said = futures::future::join_all(others.iter().map(|other| ask(other))).await;
-        let trace = find_cluster_evidence(dir);
+        let said = futures::future::join_all(others.iter().map(|other| ask(other, config))).await;
+        let trace = find_cluster_evidence(&config.dir);
         if let Some(startup) = decide_startup(own, is_first && trace.is_none(), &said) {
             return startup;
         }
@@ -166,9 +166,10 @@ fn predecessor(own: &str, status: &StatusReply) -> u64 {
     }
 }
 
-async fn ask(other: &str) -> PeerStatus {
+async fn ask(other: &str, config: &Config) -> PeerStatus {
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{other}")) else { return PeerStatus::Nothing };
-    let mut client = MetaClient::new(endpoint.connect_timeout(QUERY_TIMEOUT).timeout(QUERY_TIMEOUT).connect_lazy());
+    let endpoint = endpoint.connect_timeout(QUERY_TIMEOUT).timeout(QUERY_TIMEOUT);
+    let mut client = MetaClient::new(cairn_identity::grpc::channel(&endpoint, config.credentials.clone()));
     match client.status(StatusRequest { confirmed: true }).await {
         Ok(status) => PeerStatus::Member(Box::new(status.into_inner())),
         Err(status) if status.metadata().get(REASON).is_some_and(|reason| reason == NEW) => PeerStatus::New,
@@ -177,12 +178,13 @@ async fn ask(other: &str) -> PeerStatus {
 }
 
 /// Tells every caller that this member is new, until the decision is made. Clients treat it as unavailable.
-async fn answer(dir: &Path, listener: &TcpListener, decided: CancellationToken) -> std::io::Result<()> {
+async fn answer(config: &Config, listener: &TcpListener, decided: CancellationToken) -> std::io::Result<()> {
     let twin = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
-    let incoming = TcpIncoming::from(TcpListener::from_std(twin)?).with_nodelay(Some(true));
+    let access = Access::new(config.credentials.clone(), tokio::sync::watch::channel(Default::default()).1);
+    let incoming = access.incoming(TcpListener::from_std(twin)?);
     let mut routes = Routes::default();
     let router = routes.axum_router_mut();
-    let dir = dir.to_owned();
+    let dir = config.dir.clone();
     *router = std::mem::take(router).fallback(async move || refusal(&dir).into_http::<Body>());
     let over = decided.clone().cancelled_owned();
     let serving = Server::builder().add_routes(routes).serve_with_incoming_shutdown(incoming, over);

@@ -11,7 +11,6 @@ use cairn_meta_raft::StoreError;
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::meta_client::MetaClient;
 use cairn_proto::meta::{AddMember, ChangeMemberReply, ChangeMemberRequest, ErrorCode};
-use cairn_types::ClusterVersion;
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::Endpoint;
@@ -67,7 +66,7 @@ pub(crate) async fn join(config: &Config) -> Result<(u64, Beginning), JoinError>
         directory: directory.as_bytes().to_vec().into(),
         ..AddMember::default()
     };
-    let reply = ask(&config.join, &add, config.supported_version).await?;
+    let reply = ask(config, &add).await?;
     let id = reply.member.as_ref().map_or(0, |member| member.id);
     if config.id != 0 && config.id != id {
         return Err(JoinError::OtherId { found: id, wanted: config.id });
@@ -89,7 +88,8 @@ fn is_retryable(status: &tonic::Status) -> bool {
     }
 }
 
-async fn ask(members: &[String], add: &AddMember, supported: ClusterVersion) -> Result<ChangeMemberReply, JoinError> {
+async fn ask(config: &Config, add: &AddMember) -> Result<ChangeMemberReply, JoinError> {
+    let (members, supported) = (&config.join, config.supported_version);
     let began = Instant::now();
     let (mut last, mut refused) = (String::new(), false);
     while began.elapsed() < JOIN_TIMEOUT {
@@ -101,7 +101,8 @@ async fn ask(members: &[String], add: &AddMember, supported: ClusterVersion) -> 
             let change = Some(Change::Add(add.clone()));
             let mut request = tonic::Request::new(ChangeMemberRequest { change, ..ChangeMemberRequest::default() });
             request.metadata_mut().insert(cairn_proto::VERSION_HEADER, supported.0.into());
-            match MetaClient::new(endpoint.connect_lazy()).change_member(request).await {
+            let channel = cairn_identity::grpc::channel(&endpoint, config.credentials.clone());
+            match MetaClient::new(channel).change_member(request).await {
                 Ok(reply) => return Ok(reply.into_inner()),
                 Err(status) if is_retryable(&status) => {
                     (last, refused) = (status.message().to_owned(), errors::refused(&status).is_some());

@@ -16,7 +16,7 @@ use cairn_proto::meta::{
 use cairn_proto::meta_raft::raft_client::RaftClient;
 use cairn_proto::meta_raft::{LeaseQuestion, LeaseTimes};
 use cairn_types::map::{Osd, SnapPhase};
-use cairn_types::{Incarnation, OsdId, SnapId};
+use cairn_types::{Feature, Incarnation, OsdId, SnapId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -30,6 +30,7 @@ use crate::gateway::{CallError, DEADLINE, Gateway, Node};
 use crate::leases::Leases;
 use crate::liveness::{Liveness, OsdMapState};
 use crate::maintenance::Maintenance;
+use crate::own_credentials::policy_to;
 use crate::peers::Peers;
 use crate::services::errors;
 use members::Pace;
@@ -237,10 +238,12 @@ impl Leader {
                 return;
             }
             let name = Uuid::new_v4().as_bytes().to_vec().into();
+            let own = self.peers.credentials.as_ref().and_then(|own| own.current().ok()?);
             let payload = Payload::InitCluster(InitCluster {
                 cluster: name,
                 min_protocol: MIN_PROTOCOL,
                 cluster_version: version.to_wire(),
+                security: own.filter(|_| version.allows(Feature::MutualTls)).map(|own| policy_to(&own.policy)),
             });
             self.propose_decision("initialize the cluster", payload).await;
         }

@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod announcements;
 pub mod backup;
 mod clock;
@@ -25,6 +26,7 @@ mod liveness;
 mod maintenance;
 mod membership;
 mod metrics;
+mod own_credentials;
 mod own_session;
 mod park;
 mod peers;
@@ -39,3 +41,4 @@ pub use config::{Config, ConfigError};
 pub use identity::PEER_FORMAT;
 pub use join::JoinError;
 pub use server::{Error, run, serve};
+pub use services::security::TokenReviewer;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use cairn_identity::Credentials;
 use cairn_meta_core::upgrade::Build;
 use cairn_proto::meta::{MemberRecord, MembersRecord};
 use cairn_proto::meta_raft::raft_client::RaftClient;
@@ -101,6 +102,7 @@ pub(crate) struct Peers {
     beat: Notify,
     /// A member that is silent for this long counts as unreachable.
     timeout: Duration,
+    pub(crate) credentials: Option<Arc<Credentials>>,
 }
 
 impl State {
@@ -125,10 +127,16 @@ impl State {
 }
 
 impl Peers {
-    pub(crate) fn new(identity: Identity, beginning: BTreeMap<u64, String>, timeout: Duration) -> Self {
+    pub(crate) fn new(
+        identity: Identity,
+        beginning: BTreeMap<u64, String>,
+        timeout: Duration,
+        credentials: Option<Arc<Credentials>>,
+    ) -> Self {
         let me = identity.id;
         let state = State { identity, links: BTreeMap::new(), fresh: Vec::new(), beginning };
-        let peers = Self { me, state: Mutex::new(state), changed: Notify::new(), beat: Notify::new(), timeout };
+        let peers =
+            Self { me, state: Mutex::new(state), changed: Notify::new(), beat: Notify::new(), timeout, credentials };
         peers.settle(&mut peers.state());
         peers
     }
@@ -190,8 +198,8 @@ impl Peers {
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(PING_EVERY)
             .keep_alive_timeout(UNACKNOWLEDGED);
-        let (channel, end) = (endpoint.connect_with_connector_lazy(connector()), CancellationToken::new());
-        let (sender, queue) = mpsc::channel(QUEUE);
+        let channel = cairn_identity::grpc::channel_over(&endpoint, connector(), self.credentials.clone());
+        let (end, (sender, queue)) = (CancellationToken::new(), mpsc::channel(QUEUE));
         state.fresh.push(NewLink { to, channel: channel.clone(), address: address.clone(), queue, end: end.clone() });
         let link = Link {
             queue: sender,
@@ -597,7 +605,7 @@ mod tests {
 
     fn member(id: u64) -> Peers {
         let addresses = (1..=3).map(|id| (id, format!("127.0.0.1:{id}"))).collect();
-        Peers::new(crate::identity::tests::identity(id), addresses, ELECTION * REACHABLE_ELECTIONS)
+        Peers::new(crate::identity::tests::identity(id), addresses, ELECTION * REACHABLE_ELECTIONS, None)
     }
 
     /// Member 1 has led until now. Member 2 misses it after one election timeout, and member 3 would only after two.

@@ -17,17 +17,20 @@ use cairn_proto::etcdserverpb::watch_server::WatchServer;
 use cairn_proto::meta::MembersRecord;
 use cairn_proto::meta::extensions_server::ExtensionsServer;
 use cairn_proto::meta::meta_server::MetaServer;
+use cairn_proto::meta::security_server::SecurityServer;
 use cairn_proto::meta::upgrade_server::UpgradeServer;
 use cairn_proto::meta_raft::raft_server::RaftServer;
+use cairn_types::Epoch;
+use cairn_types::security::Security;
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 use uuid::Uuid;
 
+use crate::access::Access;
 use crate::announcements::Announcements;
 use crate::config::{Config, ConfigError};
 use crate::discovery::discover;
@@ -40,6 +43,7 @@ use crate::kv_hub::KvHub;
 use crate::leader::Leader;
 use crate::leases::Leases;
 use crate::metrics::MemberMetrics;
+use crate::own_credentials::{OwnCredentials, renew_if_due};
 use crate::own_session::random;
 use crate::peers::{self, MAX_FRAME_BYTES, Peers};
 use crate::raft_log;
@@ -49,6 +53,7 @@ use crate::services::kv::KvService;
 use crate::services::lease::LeaseService;
 use crate::services::meta::MetaService;
 use crate::services::raft::RaftService;
+use crate::services::security::{MAX_ENROLMENTS, SecurityService};
 use crate::services::upgrade::UpgradeService;
 use crate::services::watch::WatchService;
 use crate::upgrade::Upgrader;
@@ -57,6 +62,8 @@ use crate::upgrade::Upgrader;
 const STREAMS: u32 = 1024;
 /// The largest client request: a command plus its envelope.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
+/// The largest request of the `Security` service, which also serves callers without a certificate.
+const MAX_SECURITY_REQUEST_BYTES: usize = 64 << 10;
 /// How long open calls may take to end when the member stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,6 +73,9 @@ pub enum Error {
     /// The configuration is wrong.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// The credential directory cannot be used.
+    #[error(transparent)]
+    Credentials(#[from] cairn_identity::IdentityError),
     /// The directory cannot be used.
     #[error("cannot use the metadata directory {}: {cause}{}", dir.display(), remedy_of_opening(cause))]
     Directory {
@@ -176,8 +186,16 @@ pub fn serve(
 }
 
 async fn start_and_serve(config: Config, listener: TcpListener, shutdown: CancellationToken) -> Result<(), Error> {
+    if let Some(credentials) = &config.credentials {
+        credentials.reload()?;
+        // Without the CA's key the member starts all the same, and asks the others for it.
+        if let Err(error) = renew_if_due(credentials, Epoch(0)) {
+            tracing::warn!(%error, "cannot renew the metadata member's TLS certificate");
+        }
+    }
     if let Ok(address) = listener.local_addr()
         && !address.ip().is_loopback()
+        && !config.enforces_tls()
     {
         if !config.insecure_listen {
             return Err(ConfigError::Exposed(address).into());
@@ -210,7 +228,8 @@ async fn start_and_serve(config: Config, listener: TcpListener, shutdown: Cancel
         build: Build { name: config.build.clone(), supported: config.supported_version },
         required: file.required_version,
     };
-    let peers = Peers::new(identity, addresses, config.election * peers::REACHABLE_ELECTIONS);
+    let peers =
+        Peers::new(identity, addresses, config.election * peers::REACHABLE_ELECTIONS, config.credentials.clone());
     let node = cairn_meta_raft::Node::open(node_config(&config), store, raft_log::logger());
     let node = node.map_err(|cause| Error::Node { id, cause })?;
     // Do this before any handshake: without the member list, a peer could be misidentified.
@@ -268,6 +287,7 @@ struct Hubs {
     kv: Arc<KvHub>,
     leases: Arc<Leases>,
     epoch: watch::Sender<u64>,
+    security: watch::Sender<Arc<Security>>,
     cluster: watch::Sender<Uuid>,
     peers: Arc<Peers>,
     /// The members' addresses, for the MEMBER file.
@@ -305,6 +325,9 @@ impl EventSink for Hubs {
             match event {
                 Event::Map(update) => {
                     self.set_cluster_id(Uuid::from_slice(&update.cluster).unwrap_or_default());
+                    if let Some(security) = &update.security {
+                        self.security.send_replace(Arc::new(security.into()));
+                    }
                     self.epoch.send_replace(update.epoch);
                 }
                 Event::Kv { revision, events } => self.kv.publish(revision, &events),
@@ -323,6 +346,7 @@ impl EventSink for Hubs {
             Ok(all) => self.leases.replace(all.into_iter().map(|l| (l.id, l.ttl_s)), Instant::now()),
             Err(corrupt) => node.store().view().mark_corrupt(&corrupt.to_string()),
         }
+        self.security.send_replace(Arc::new(machine.map().security.clone()));
         self.kv.jump(machine.kv_revision());
         self.epoch.send_replace(machine.map().epoch.0);
     }
@@ -338,6 +362,7 @@ struct Member {
     to_driver: mpsc::Sender<FromPeer>,
     kv: Arc<KvHub>,
     epochs: watch::Receiver<u64>,
+    access: Access,
     cluster: watch::Receiver<Uuid>,
     addresses: watch::Receiver<BTreeMap<u64, String>>,
 }
@@ -348,10 +373,13 @@ impl Member {
         let (cluster, clusters) = watch::channel(node.store().member().cluster);
         let (kv, leases) = (Arc::<KvHub>::default(), Arc::<Leases>::default());
         let (address, addresses) = watch::channel(node.store().member().addresses.clone());
+        let (security, securities) = watch::channel(Arc::new(node.machine().map().security.clone()));
+        let access = Access::new(config.credentials.clone(), securities);
         let hubs = Hubs {
             kv: Arc::clone(&kv),
             leases: Arc::clone(&leases),
             epoch,
+            security,
             cluster,
             peers: Arc::clone(&peers),
             addresses: address,
@@ -364,7 +392,7 @@ impl Member {
         }
         let leader = Leader::new(config.id, gateway.clone(), Arc::clone(&peers), leases);
         let to_driver = from_peers;
-        Self { config, peers, gateway, leader, driver, to_driver, kv, epochs, cluster: clusters, addresses }
+        Self { config, peers, gateway, leader, driver, to_driver, kv, epochs, access, cluster: clusters, addresses }
     }
 
     async fn run(self, listener: TcpListener, shutdown: CancellationToken) -> Result<(), Error> {
@@ -380,6 +408,13 @@ impl Member {
         links.spawn(remember_addresses(self.addresses, self.gateway.clone(), stop.clone()));
         links.spawn(self.leader.clone().run(self.config.osd_silence, stop.clone()));
         links.spawn(remember_cluster(self.cluster, Arc::clone(&self.peers), self.gateway.clone(), stop.clone()));
+        if let Some(credentials) = self.config.credentials.clone() {
+            let (gateway, peers, security) =
+                (self.gateway.clone(), Arc::clone(&self.peers), self.access.security.clone());
+            let renewing = OwnCredentials { me: id, credentials, gateway, peers, security }.run();
+            let stop = stop.clone();
+            links.spawn(async move { stop.run_until_cancelled(renewing).await.unwrap_or_default() });
+        }
         // The driver outlives the gRPC services, so open calls are answered before it stops.
         let driver_stop = CancellationToken::new();
         let _driver_stopped_with_me = driver_stop.clone().drop_guard();
@@ -454,11 +489,20 @@ impl Member {
             supported: self.config.supported_version,
             stop: stop.clone(),
         };
+        let security = SecurityService {
+            meta: Arc::clone(&meta),
+            access: self.access.clone(),
+            reviewer: self.config.token_reviewer.clone(),
+            enrolments: Semaphore::new(MAX_ENROLMENTS),
+        };
+        let incoming = self.access.incoming(listener);
         let router = Server::builder()
             .max_concurrent_streams(STREAMS)
             // Node recovery waits for the Announce streams of a lost node to end.
             .http2_keepalive_interval(Some(Duration::from_secs(10)))
             .http2_keepalive_timeout(Some(Duration::from_secs(5)))
+            .layer(self.access.clone())
+            .add_service(SecurityServer::new(security).max_decoding_message_size(MAX_SECURITY_REQUEST_BYTES))
             .add_service(RaftServer::new(raft).max_decoding_message_size(MAX_FRAME_BYTES))
             .add_service(MetaServer::from_arc(Arc::clone(&meta)).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(ExtensionsServer::from_arc(meta).max_decoding_message_size(MAX_REQUEST_BYTES))
@@ -471,9 +515,6 @@ impl Member {
             .add_service(AuthServer::new(cluster));
         let ended = stop.clone();
         async move {
-            // On the listener: the builder's own switch counts only for listeners that it makes itself, and without it
-            // every answer waits for a delayed acknowledgement, 40 ms.
-            let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
             let graceful = router.serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await });
             // A client that does not take its answers is not waited for.
             let stop_timeout = async move {

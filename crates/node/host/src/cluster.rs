@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use crate::format::{self, ParseError};
 use crate::orchestrator::Orchestrator;
+use crate::security::Trust;
 use crate::{Layout, relocation, roles};
 
 /// The format of `cluster.json` that this build writes, and those that it reads.
@@ -72,6 +73,9 @@ pub struct Cluster {
     /// The cluster version, as last seen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_version: Option<u32>,
+    /// What this host's join token trusts it with.
+    #[serde(default, skip_serializing_if = "Trust::is_admin")]
+    pub trust: Trust,
     /// The OSDs of this host.
     pub disks: Vec<OsdDisk>,
     /// Present on a host of a multi-host cluster; absent in a single-host cluster created by `up`.
@@ -127,7 +131,7 @@ pub struct Network {
     pub address: IpAddr,
     /// The first of its ports: the metadata member, the join endpoint, three for the orchestrator, then the OSDs.
     pub base_port: u16,
-    /// Daemons may listen on an address that is not loopback.
+    /// Storage daemons may accept plaintext on an address that is not loopback.
     pub insecure_listen: bool,
     /// Whether this is the first host, which has the CA key and serves the join endpoint.
     pub door: bool,
@@ -173,7 +177,7 @@ impl Network {
         SocketAddr::new(self.address, self.base_port + 1)
     }
 
-    /// The ports of the storage daemons, which do not authenticate clients: `7400,7410-7473`.
+    /// The ports of the storage daemons, which pods must not reach: `7400,7410-7473`.
     pub(crate) fn storage_ports(&self) -> String {
         let first = u32::from(self.base_port + OSD_PORTS);
         format!("{},{first}-{}", self.base_port, first + MAX_OSDS - 1)
@@ -211,6 +215,7 @@ impl Cluster {
             formed: None,
             readdressed: Vec::new(),
             cluster_version: None,
+            trust: Trust::Admin,
             members,
             disks: Vec::new(),
             network: Some(network),
@@ -315,6 +320,7 @@ impl Cluster {
             formed: None,
             readdressed: Vec::new(),
             cluster_version: None,
+            trust: Trust::Admin,
             members,
             disks: disks.collect(),
             network: None,

@@ -2,12 +2,17 @@
 //! promote other OSDs without waiting for leases to expire.
 
 use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_identity::Credentials;
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta::DownEvidence;
+use cairn_types::security::Role;
 use cairn_types::{Incarnation, OsdId};
 use tokio::net::{TcpStream, UnixStream};
+
+use crate::Layout;
 
 /// Timeout for connecting to a listener on this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -15,11 +20,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Finds an OSD by its listen address and reports its exit.
 pub(crate) struct ExitReporter {
     endpoints: Vec<String>,
+    /// Those of this host's OSDs.
+    credentials: PathBuf,
 }
 
 impl ExitReporter {
-    pub(crate) fn new(endpoints: Vec<String>) -> Self {
-        Self { endpoints }
+    pub(crate) fn new(layout: &Layout, endpoints: Vec<String>) -> Self {
+        Self { endpoints, credentials: layout.credentials(Role::Osd) }
     }
 
     /// Reports the OSD that listened at `address` as dead, unless a process still answers there: then an earlier supervisor's
@@ -33,7 +40,8 @@ impl ExitReporter {
             );
             return;
         }
-        let Ok(client) = MetaClient::new(&self.endpoints) else { return };
+        let credentials = Some(Credentials::unloaded(&self.credentials));
+        let Ok(client) = MetaClient::with_credentials(&self.endpoints, credentials) else { return };
         let Some((osd, incarnation)) = registered_at(&client, address).await else { return };
         match client.osd_is_down(None, osd, incarnation, DownEvidence::Exited).await {
             Ok(_) => tracing::info!(%osd, %incarnation, "OSD reported dead: its process exited"),

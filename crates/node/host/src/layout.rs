@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use cairn_types::security::Role;
+
 /// The directory of one cluster on one host.
 #[derive(Clone, Debug)]
 pub struct Layout {
@@ -81,6 +83,12 @@ impl Layout {
     #[must_use]
     pub fn pki(&self) -> PathBuf {
         self.root.join("pki")
+    }
+
+    /// The credential directory of a storage role on this host. The storage CA is in that of [`Role::Meta`].
+    #[must_use]
+    pub fn credentials(&self, role: Role) -> PathBuf {
+        self.pki().join("storage").join(role.as_str())
     }
 
     /// A socket in the run directory.

@@ -25,6 +25,7 @@ pub mod relocation;
 pub mod reset;
 pub mod roles;
 pub mod runtime;
+pub mod security;
 mod state;
 pub mod supervisor;
 pub mod upgrade;

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_identity::Credentials;
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::{ChangeMemberRequest, StatusReply, StatusRequest, UpdateMember};
@@ -25,7 +26,13 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Polls the membership until `shutdown`, and signals `changed` after updating the configuration. `reloaded` signals that a
 /// command has changed the members' addresses in it.
-pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, reloaded: Arc<Notify>, shutdown: CancellationToken) {
+pub(crate) async fn follow(
+    layout: Layout,
+    credentials: Arc<Credentials>,
+    changed: Arc<Notify>,
+    reloaded: Arc<Notify>,
+    shutdown: CancellationToken,
+) {
     let work = async {
         let (mut client, mut found) = (None, None);
         loop {
@@ -35,7 +42,7 @@ pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, reloaded: Arc<N
                 () = tokio::time::sleep(if readdressed { READDRESS_POLL } else { interval }) => {}
                 () = reloaded.notified() => client = None,
             }
-            found = poll_members(&layout, &mut client).await;
+            found = poll_members(&layout, &credentials, &mut client).await;
             if found == Some(PollResult::Changed) {
                 changed.notify_one();
             }
@@ -56,10 +63,15 @@ enum PollResult {
 }
 
 /// Polls once. `None` if the members do not answer or the configuration is locked. `kept` caches a working client.
-async fn poll_members(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<PollResult> {
+async fn poll_members(
+    layout: &Layout,
+    credentials: &Arc<Credentials>,
+    kept: &mut Option<MetaClient>,
+) -> Option<PollResult> {
     let _lock = Cluster::try_lock(layout)?;
     let mut cluster = Cluster::load(layout).ok()??;
-    let client = kept.take().or_else(|| MetaClient::new(&cluster.meta_endpoints()).ok())?;
+    let connect = || MetaClient::with_credentials(&cluster.meta_endpoints(), Some(Arc::clone(credentials))).ok();
+    let client = kept.take().or_else(connect)?;
     // Confirmed by a quorum, because a lagging member may still list a removed one.
     let asked = client.status(StatusRequest { confirmed: true });
     let status = tokio::time::timeout(CALL_TIMEOUT, asked).await.ok()?.ok()?;
@@ -110,7 +122,8 @@ impl Cluster {
                 .is_some()
         });
         self.members = members;
-        let here = self.network.as_ref().map(|network| network.meta_address().to_string());
+        let here =
+            self.network.as_ref().filter(|_| self.trust.is_admin()).map(|network| network.meta_address().to_string());
         for member in status.members.iter().filter(|m| m.learner && Some(&m.address) == here.as_ref()) {
             // A member added for this host from elsewhere, whose directory does not exist yet.
             if !layout.meta(member.id).join("MEMBER").exists() && !self.joining.contains(&member.id) {

@@ -69,7 +69,7 @@ pub async fn renew_certificates(layout: &Layout, cluster: &Cluster) -> Result<()
         orchestrator.networks.check(&host.node, host.address)?;
     }
     if network.door {
-        let known = join::registered_addresses(cluster).await;
+        let known = join::registered_addresses(layout, cluster).await;
         let change = |list: &mut Invitations| {
             list.follow_moves(&host, &known);
             list.move_host(&host)

@@ -6,13 +6,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_meta_client::MetaClient;
 use cairn_proto::meta::StatusRequest;
 
 use crate::cluster::OsdDisk;
 use crate::process::{FileId, ProcessId};
 use crate::state::State;
-use crate::{Cluster, Layout, disks, roles};
+use crate::{Cluster, Layout, disks, roles, security};
 
 /// For a connection to a port of this host, and for a reply on it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,8 +104,10 @@ pub async fn check_no_running_copy(layout: &Layout, cluster: &Cluster) -> Result
         if state.live_process(&name).is_some() || has_page() || !is_local_listener(&member.address) {
             continue;
         }
-        let Ok(client) = MetaClient::new(&[&member.address]) else { continue };
-        if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, client.status(StatusRequest::default())).await {
+        let Ok(client) = security::client(layout, std::slice::from_ref(&member.address)) else { continue };
+        let answer = tokio::time::timeout(PROBE_TIMEOUT, client.status(StatusRequest::default())).await;
+        // A member of another cluster refuses this host's certificate.
+        if answer.is_ok_and(|answer| answer.err().is_none_or(|error| error.code() == tonic::Code::Unauthenticated)) {
             return Err(taken(layout, &member.address));
         }
     }

@@ -3,6 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
+use cairn_types::security::Role as StorageRole;
+
 use crate::cluster::{Member, OsdDisk};
 use crate::disks::Search;
 use crate::orchestrator::Orchestrator;
@@ -21,6 +23,8 @@ pub struct Role {
     pub args: Vec<String>,
     /// For an OSD: how its disk is found before each start.
     pub disk: Option<Search>,
+    /// The role whose credential directory it gets, if it talks to the storage daemons.
+    pub credentials: Option<StorageRole>,
 }
 
 impl Role {
@@ -111,13 +115,14 @@ fn meta(layout: &Layout, cluster: &Cluster, member: &Member) -> Role {
         .with("--dir", layout.meta(member.id).display())
         .with("--listen", &member.address)
         .with_insecure_listen(cluster);
-    if cluster.formed.is_none() {
+    // A host that has only just joined may not have recorded yet that the cluster is formed.
+    if cluster.joining.contains(&member.id) {
+        let others = cluster.members.iter().filter(|other| other.address != member.address);
+        args = args.with("--join", others.map(|other| other.address.as_str()).collect::<Vec<_>>().join(","));
+    } else if cluster.formed.is_none() {
         let members: Vec<String> =
             cluster.members.iter().map(|member| format!("{}={}", member.id, member.address)).collect();
         args = args.with("--id", member.id).with("--members", members.join(","));
-    } else if cluster.joining.contains(&member.id) {
-        let others = cluster.members.iter().filter(|other| other.address != member.address);
-        args = args.with("--join", others.map(|other| other.address.as_str()).collect::<Vec<_>>().join(","));
     }
     args.role_with_metrics(layout, member_name(member.id), RoleKind::Meta)
 }
@@ -169,7 +174,11 @@ fn csi(layout: &Layout, cluster: &Cluster) -> Role {
     if !cluster.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.external_csi) {
         args = args.with("--registration-dir", layout.plugin_registry().display());
     }
-    args.role_with_metrics(layout, "csi".into(), RoleKind::Csi)
+    if cluster.trust.is_admin() {
+        return args.role_with_metrics(layout, "csi".into(), RoleKind::Csi);
+    }
+    let role = args.with("--mode", "node").role_with_metrics(layout, "csi".into(), RoleKind::Csi);
+    Role { credentials: Some(StorageRole::Node), ..role }
 }
 
 fn apiserver(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
@@ -198,7 +207,7 @@ fn relay(layout: &Layout) -> Role {
 
 fn containerd(layout: &Layout, orchestrator: &Orchestrator) -> Role {
     let (program, args) = runtime::settings(layout, orchestrator).command();
-    Role { name: "containerd".into(), kind: RoleKind::Containerd, program: Some(program.into()), args, disk: None }
+    Role { program: Some(program.into()), ..Args(args).role("containerd".into(), RoleKind::Containerd) }
 }
 
 fn controllers(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
@@ -274,6 +283,7 @@ impl Args {
         if cluster.network.is_some() { self.with("--leader-elect", &cluster.node) } else { self }
     }
 
+    /// The API server and the agent always use TLS, but those of release 0.1.0 need the flag too.
     fn with_insecure_listen(mut self, cluster: &Cluster) -> Self {
         if cluster.network.as_ref().is_some_and(|network| network.insecure_listen) {
             self.0.push("--insecure-listen".to_owned());
@@ -282,6 +292,14 @@ impl Args {
     }
 
     fn role(self, name: String, kind: RoleKind) -> Role {
-        Role { name, kind, program: None, args: self.0, disk: None }
+        let credentials = match kind {
+            RoleKind::Meta => Some(StorageRole::Meta),
+            RoleKind::Osd => Some(StorageRole::Osd),
+            RoleKind::Attach => Some(StorageRole::Node),
+            RoleKind::Csi => Some(StorageRole::CsiController),
+            RoleKind::ApiServer => Some(StorageRole::ApiServer),
+            RoleKind::Keeper | RoleKind::Relay | RoleKind::Containerd | RoleKind::Client | RoleKind::Agent => None,
+        };
+        Role { name, kind, program: None, args: self.0, disk: None, credentials }
     }
 }

@@ -26,8 +26,6 @@ pub struct Config {
     pub plugin_registry: PathBuf,
     /// The HTTPS endpoint for logs, exec and attach. Port 0 takes any free one; the Node object names it.
     pub listen: SocketAddr,
-    /// Allows an address that is not loopback.
-    pub insecure_listen: bool,
     /// PEM: the endpoint's certificate chain.
     pub tls_certificate: PathBuf,
     /// PEM: its private key.
@@ -53,9 +51,6 @@ pub struct Config {
 /// Why the agent does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A non-loopback listen address without `--insecure-listen`.
-    #[error("refusing to listen on {0}: it is not loopback; --insecure-listen allows it")]
-    NotLoopback(SocketAddr),
     /// The port is taken.
     #[error("cannot listen on {address}: {source}")]
     Listen {
@@ -86,20 +81,6 @@ pub enum Error {
 }
 
 impl Config {
-    pub(crate) fn check_listen(&self) -> Result<(), Error> {
-        match (self.listen.ip().is_loopback(), self.insecure_listen) {
-            (true, _) => Ok(()),
-            (false, true) => {
-                tracing::warn!(
-                    listen = %self.listen,
-                    "node agent is listening on a non-loopback address, as --insecure-listen allows"
-                );
-                Ok(())
-            }
-            (false, false) => Err(Error::NotLoopback(self.listen)),
-        }
-    }
-
     /// Creates the root directory and returns its canonical path, as the mount table shows it.
     pub(crate) fn prepare_root(&self) -> Result<PathBuf, Error> {
         let failed = |source| Error::Root { path: self.root.clone(), source };

@@ -54,7 +54,6 @@ const RUNTIME_RETRY: Duration = Duration::from_millis(200);
 
 /// Runs the agent until `shutdown`. Pods keep running when it ends.
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
-    config.check_listen()?;
     let root = config.prepare_root()?;
     let tls = server::server_config(&config.tls_certificate, &config.tls_key, &config.client_ca)?;
     let listener =

@@ -56,10 +56,8 @@ pub struct TlsFiles {
 /// The server's configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where to listen; only a loopback address, unless `insecure_listen`.
+    /// Where to listen, with TLS.
     pub listen: SocketAddr,
-    /// Allows any address.
-    pub insecure_listen: bool,
     /// URLs of the object store's members, `http://127.0.0.1:2379`. Any of them answers.
     pub etcd: Vec<String>,
     /// The server's own certificate, and the authority of its clients' certificates: CN is the user, each O a group.
@@ -76,9 +74,6 @@ pub struct Config {
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A non-loopback listen address without `--insecure-listen`.
-    #[error("{0} is not a loopback address: pass --insecure-listen if the network is trusted")]
-    NotLoopback(SocketAddr),
     /// The address is taken, or not ours.
     #[error("cannot listen on {listen}: {error}")]
     Listen {
@@ -117,12 +112,6 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
 
 /// Takes the address, or says why not. Apart from `run`, so that a test can ask for any free port.
 pub async fn bind(config: &Config) -> Result<TcpListener, Error> {
-    if !config.listen.ip().is_loopback() {
-        if !config.insecure_listen {
-            return Err(Error::NotLoopback(config.listen));
-        }
-        tracing::warn!(listen = %config.listen, "API server is listening on a non-loopback address, as --insecure-listen allows");
-    }
     TcpListener::bind(config.listen).await.map_err(|error| Error::Listen { listen: config.listen, error })
 }
 

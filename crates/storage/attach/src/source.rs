@@ -181,6 +181,8 @@ impl SourceError {
         match self {
             Self::Unreachable(_) => true,
             Self::Ended { .. } | Self::MissingKey(_) => false,
+            // The daemon's certificate is being renewed.
+            Self::Refused { code: Code::Unauthenticated, .. } => true,
             Self::Refused { code, .. } => {
                 matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::ResourceExhausted)
             }

@@ -11,6 +11,7 @@ use cairn_types::io::{BlockState, ReadData};
 use cairn_types::{BLOCK_SIZE, ObjectId, VolumeId};
 
 use crate::op::Config;
+use crate::planted::{Bug, planted};
 
 /// The cipher of a volume and of each of its parents, by the id that OSDs know. `None`: that layer's bytes pass unchanged.
 ///
@@ -47,11 +48,12 @@ impl Config {
 
     /// The content of verified blocks that were read at `offset` in an object of the volume or of a parent.
     pub(crate) fn decrypt(&self, object: ObjectId, offset: u32, read: ReadData) -> ReadData {
-        let Some(cipher) = self.ciphers.of(object.volume) else { return read };
+        let layer = if planted(Bug::ChildKeyOnParent) { self.volume } else { object.volume };
+        let Some(cipher) = self.ciphers.of(layer) else { return read };
         let mut data = BytesMut::from(read.data);
         let blocks = data.chunks_mut(BLOCK_SIZE as usize).zip(&read.blocks);
         for (number, (block, state)) in (self.block_number(object, offset)..).zip(blocks) {
-            if matches!(state, BlockState::Data { .. }) {
+            if matches!(state, BlockState::Data { .. }) || planted(Bug::DecryptZeros) {
                 cipher.decrypt(number, block);
             }
         }

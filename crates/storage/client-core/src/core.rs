@@ -16,7 +16,7 @@ use cairn_types::{BLOCK_SIZE, Generation, Incarnation, ObjectId, OsdId, SnapId, 
 pub use self::stall::StallCause;
 use crate::barrier::Barriers;
 use crate::gate::Gate;
-use crate::op::{ABSENT, BadAnswer, Config, DATA, IoError, Op, OpId, ZERO};
+use crate::op::{ABSENT, BadAnswer, Config, DATA, IoError, Op, OpId, TlsFailure, ZERO};
 use crate::order::{Access, Order};
 use crate::request::{Requests, State, Unusable, verify};
 use crate::running::{Running, Step};
@@ -241,13 +241,24 @@ impl Core {
         self.await_link(osd);
     }
 
-    /// Like [`Core::handle_link_down`], where the OSD runs a build that this one cannot talk to. The session fails if a
-    /// request needs that OSD.
+    /// Like [`Core::handle_link_down`], where the OSD's build or a certificate makes a connection impossible. The session
+    /// fails if a request needs that OSD.
     pub fn handle_link_incompatible(&mut self, now: Duration, osd: OsdId, cause: BadAnswer) {
         self.handle_link_down(now, osd);
         if !self.requests.matching(|state| *state == State::AwaitLink(osd)).is_empty() {
             self.fail_session(IoError::BadAnswer(cause));
         }
+    }
+
+    /// An OSD has refused this client's certificate as revoked. The revocation has ended the client's attachments, and the
+    /// metadata service sends it no more maps.
+    pub fn handle_revoked(&mut self, osd: OsdId) {
+        let attached = self.config.generation != Generation(0);
+        self.fail_session(if attached {
+            IoError::Fenced
+        } else {
+            IoError::BadAnswer(BadAnswer::Tls(osd, TlsFailure::Revoked))
+        });
     }
 
     /// Handles an OSD's reply. A reply that is not awaited is ignored.
@@ -372,6 +383,9 @@ impl Core {
                 }
             }
             Refusal::Busy | Refusal::NoSpace => self.pause(now, seq),
+            Refusal::ReadOnly if !request.what.is_write() => {
+                self.settle(now, seq, Err(IoError::BadAnswer(BadAnswer::Denied)));
+            }
             Refusal::ReadOnly => self.settle(now, seq, Err(IoError::ReadOnly)),
             Refusal::Corrupt => self.settle(now, seq, Err(IoError::Corrupt)),
             Refusal::Fenced => self.fail_session(IoError::Fenced),

@@ -34,5 +34,7 @@ mod stories;
 
 pub use crate::ciphers::Ciphers;
 pub use crate::core::{Core, Output, StallCause};
-pub use crate::op::{ABSENT, BadAnswer, Config, DATA, IoError, MAX_DATA, MAX_ZERO, Op, OpId, Parent, Timing, ZERO};
+pub use crate::op::{
+    ABSENT, BadAnswer, Config, DATA, IoError, MAX_DATA, MAX_ZERO, Op, OpId, Parent, Timing, TlsFailure, ZERO,
+};
 pub use crate::throttle::Throttle;

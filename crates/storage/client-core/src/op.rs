@@ -274,4 +274,32 @@ pub enum BadAnswer {
     /// The session lacks the keys of an encrypted volume, and fails likewise.
     #[error("the volume is encrypted, and was opened without its keys")]
     NoKey,
+    /// The session's principal may not read what it asked for.
+    #[error(
+        "permission denied: this credential may not read the volume or snapshot; use that of its owner, or an admin's"
+    )]
+    Denied,
+    /// No TLS connection to the OSD can be made. The session fails likewise.
+    #[error("cannot connect to {0}: {1}")]
+    Tls(cairn_types::OsdId, TlsFailure),
+}
+
+/// Why no TLS connection to an OSD can be made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TlsFailure {
+    /// The OSD requires TLS, and this process has no usable certificate.
+    #[error("it requires TLS with a certificate; pass --credentials, or enrol this host (`cairn security enrol`)")]
+    NoCertificate,
+    /// The OSD does not accept this process's certificate.
+    #[error(
+        "this process's certificate is from another cluster, from a CA that has been replaced, or not valid yet; use a \
+         credential of this cluster (`cairn security issue`), and check the clocks"
+    )]
+    Rejected,
+    /// An administrator has revoked this process's certificate.
+    #[error("this process's certificate is revoked; ask an administrator for a new one")]
+    Revoked,
+    /// The OSD has no certificate that this process accepts.
+    #[error("it has no valid certificate of this cluster for its host; check `cairn security status` and the clocks")]
+    UntrustedOsd,
 }

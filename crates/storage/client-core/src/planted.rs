@@ -7,4 +7,10 @@ cairn_types::planted_bugs! {
     NoDrain, "no-drain";
     /// One of several writers resumes as soon as it has drained, without waiting for the others.
     ResumeEarly, "resume-early";
+    /// Absent and zero blocks are decrypted like data.
+    DecryptZeros, "decrypt-zeros";
+    /// A parent's block is decrypted with the clone's key.
+    ChildKeyOnParent, "child-key-on-parent";
+    /// Blocks that are copied up from a parent are written without encryption.
+    PlainCopyUp, "plain-copy-up";
 }

@@ -9,6 +9,7 @@ use cairn_types::io::ClientOp;
 use cairn_types::{BLOCK_SIZE, Bytes4k, ObjectId, SnapId, TraceId, block_checksum};
 
 use crate::op::{ABSENT, Config, IoError, Op};
+use crate::planted::{Bug, planted};
 use crate::stripe::{Piece, cover, cut, edges};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,7 +176,8 @@ fn copies(range: Bytes4k, own: &[Bytes], read: &[Bytes], config: &Config) -> Vec
             if end > at {
                 let (object, offset) = (object(&piece, config), piece.offset + at as u32 * BLOCK_SIZE);
                 let data = read.slice(at * block..end * block);
-                pieces.push(write(object, offset, data, config));
+                let stored = if planted(Bug::PlainCopyUp) { data } else { config.encrypt(object, offset, data) };
+                pieces.push(write(object, offset, stored));
             }
             at = end + 1;
         }
@@ -185,13 +187,14 @@ fn copies(range: Bytes4k, own: &[Bytes], read: &[Bytes], config: &Config) -> Vec
 
 fn writes(range: Bytes4k, data: Bytes, config: &Config) -> Vec<ClientOp> {
     let piece = |p: Piece| {
-        write(object(&p, config), p.offset, data.slice(p.at as usize..p.at as usize + p.len as usize), config)
+        let (object, data) = (object(&p, config), data.slice(p.at as usize..p.at as usize + p.len as usize));
+        write(object, p.offset, config.encrypt(object, p.offset, data))
     };
     cut(range, config.object_size).map(piece).collect()
 }
 
-fn write(object: ObjectId, offset: u32, data: Bytes, config: &Config) -> ClientOp {
-    let data = config.encrypt(object, offset, data);
+/// `data` is as it is stored: ciphertext, if the volume is encrypted.
+fn write(object: ObjectId, offset: u32, data: Bytes) -> ClientOp {
     let checksums = data.chunks(BLOCK_SIZE as usize).map(block_checksum).collect();
     ClientOp::Write { object, offset, data, checksums }
 }

@@ -10,11 +10,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_client_core::{BadAnswer, Config, Core, IoError, Op, OpId, Output, StallCause, Throttle};
+use cairn_client_core::{BadAnswer, Config, Core, IoError, Op, OpId, Output, StallCause, Throttle, TlsFailure};
+use cairn_identity::Credentials;
 use cairn_meta_client::{MapWatch, MetaClient};
 use cairn_proto::meta;
-use cairn_rpc::{Address, Limits, Link, LinkConfig, LinkError, LinkEvent, Mismatch, is_out_of_files};
+use cairn_rpc::{Address, Limits, Link, LinkConfig, LinkError, LinkEvent, Mismatch, Trust, is_out_of_files};
 use cairn_types::id::mix;
+use cairn_types::security::Security;
 use cairn_types::{Feature, OsdId, SnapId, TraceId};
 use cairn_wire::{Hello, Identity, Message, PROTOCOL, PayloadCheck};
 use tokio::sync::{mpsc, oneshot};
@@ -24,6 +26,7 @@ use uuid::Uuid;
 
 use crate::Options;
 use crate::gate::GateDriver;
+use crate::rejections::Rejections;
 use crate::volume::{Shared, Stall};
 
 /// A request from a handle to the task.
@@ -86,6 +89,10 @@ pub(crate) struct Driver {
     /// The OSDs whose last handshake failed for their version.
     incompatible: BTreeSet<OsdId>,
     next_mismatch_log: Duration,
+    credentials: Option<Arc<Credentials>>,
+    /// A copy of the map's policy, which the links share.
+    security: Arc<Security>,
+    rejections: Rejections,
     waiting: BTreeMap<OpId, oneshot::Sender<Result<Bytes, IoError>>>,
     closing: Vec<oneshot::Sender<()>>,
     start: Instant,
@@ -114,6 +121,9 @@ impl Driver {
             gate: None,
             last_report: None,
             maps,
+            credentials: meta.as_ref().map_or_else(cairn_identity::installed, MetaClient::credentials),
+            security: Arc::default(),
+            rejections: Rejections::default(),
             meta,
             maps_live: true,
             links: BTreeMap::new(),
@@ -205,7 +215,19 @@ impl Driver {
         if let Some(fence) = map.volumes.get(&self.config.volume) {
             self.throttle.set_limits(self.now(), fence.limits);
         }
+        if *self.security != map.security {
+            self.security = Arc::new(map.security.clone());
+            for osd in self.links.keys().copied().collect::<Vec<_>>() {
+                let trust = self.trust(osd);
+                self.links.get_mut(&osd).expect("it was listed").set_trust(trust);
+            }
+        }
         self.core.handle_map(self.now(), map);
+    }
+
+    fn trust(&self, osd: OsdId) -> Trust {
+        let host = self.maps.borrow().osds.get(&osd).map(|osd| osd.location.host.clone()).unwrap_or_default();
+        Trust { credentials: self.credentials.clone(), host, security: Arc::clone(&self.security) }
     }
 
     fn handle_command(&mut self, command: Command) {
@@ -247,6 +269,11 @@ impl Driver {
 
     /// Adds what only the driver knows about a connection.
     fn describe(&self, cause: StallCause) -> String {
+        if let StallCause::NoAnswer(osd) = cause
+            && let Some(error) = self.rejections.cause(osd)
+        {
+            return format!("cannot connect to {osd}: {error}");
+        }
         match cause {
             StallCause::NoAnswer(osd) if self.incompatible.contains(&osd) => {
                 format!("{osd} runs an incompatible release of Cairn")
@@ -265,6 +292,7 @@ impl Driver {
                 tracing::debug!(%osd, incarnation = %welcome.incarnation, "connected");
                 self.out_of_files = false;
                 self.incompatible.remove(&osd);
+                self.rejections.clear(osd);
                 self.core.handle_link_up(now, osd);
             }
             LinkEvent::Message(Message::Reply(reply)) => self.core.handle_reply(now, osd, reply),
@@ -274,6 +302,16 @@ impl Driver {
             LinkEvent::Down(error) => {
                 if let Some(mismatch) = error.mismatch() {
                     return self.handle_mismatch(now, osd, mismatch);
+                }
+                match self.rejections.record(now, osd, &error) {
+                    Some(TlsFailure::Revoked) => {
+                        tracing::error!(volume = %self.config.volume, %osd, %error, "the OSD refuses this process");
+                        return self.core.handle_revoked(osd);
+                    }
+                    Some(failure) if !self.shared.waits_for_compatible_osd => {
+                        return self.core.handle_link_incompatible(now, osd, BadAnswer::Tls(osd, failure));
+                    }
+                    _ => {}
                 }
                 let out_of_files = matches!(&error, LinkError::Connect { source, .. } if is_out_of_files(source));
                 if out_of_files && !self.out_of_files {
@@ -402,8 +440,10 @@ impl Driver {
                     .ok()
             })
             .collect();
+        let trust = self.trust(osd);
         if let Some(link) = self.links.get_mut(&osd) {
             link.reset(usable);
+            link.set_trust(trust);
             return;
         }
         let config = LinkConfig {
@@ -413,6 +453,7 @@ impl Driver {
             backoff: self.options.backoff,
             // The core compares every block that it reads with its checksum.
             limits: Limits { payload_check: PayloadCheck::ByReceiver, ..Limits::default() },
+            trust,
         };
         self.links.insert(osd, Link::new(config));
     }
@@ -424,7 +465,8 @@ impl Driver {
             volume: self.config.volume,
             generation: self.config.generation,
         };
-        let features = if self.config.ciphers.is_for_encrypted() { cairn_wire::FEATURE_ENCRYPTION } else { 0 };
+        let encryption = if self.config.ciphers.is_for_encrypted() { cairn_wire::FEATURE_ENCRYPTION } else { 0 };
+        let features = cairn_wire::FEATURE_TLS | encryption;
         Hello { versions: PROTOCOL, features, required: 0, cluster, identity, to: osd, shard: 0 }
     }
 }

@@ -13,6 +13,7 @@ mod driver;
 mod gate;
 mod holding;
 mod keys;
+mod rejections;
 mod volume;
 
 pub use cairn_cipher::{DataKey, KeyId, Keyring};

@@ -96,7 +96,8 @@ pub struct Volume {
 impl Volume {
     /// Opens an attached volume. Must be called within a tokio runtime; returns at once, and operations wait for maps and
     /// connections. Without `meta` no snapshot of it can be taken. The session fails when a request needs an OSD whose
-    /// protocol version is incompatible.
+    /// protocol version is incompatible, or with which no TLS connection can be made. OSDs are dialled with the credentials of
+    /// `meta`, or without it with those of this process.
     #[must_use]
     pub fn open(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
         Self::open_with_keys(holding, &Keys::default(), maps, meta, options)

@@ -3,18 +3,20 @@
 //! Each event marks the PGs it affects. `poll_output` advances them once all events of an iteration are in, which batches
 //! requests. `docs/design/replication.md` defines the invariants I1 to I16, the in-sync set (`isr`) and the acting set.
 
+mod requests;
 mod tick;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use cairn_types::io::{ClientReply, ClientRequest, ReadData, Refusal};
+use cairn_types::io::{ClientRequest, ReadData};
 use cairn_types::map::ClusterMap;
 use cairn_types::peer::{Heartbeat, HeartbeatReply, PeerMessage, PgStatus, Room};
 use cairn_types::scrub::BlockCopy;
 use cairn_types::{Epoch, Incarnation, ObjectId, OsdId, PgId};
 
 use crate::Time;
+use crate::access::Client;
 use crate::backfills::BackfillSlots;
 use crate::cleanup::Cleanup;
 use crate::outbox::{Outbox, PersistFor};
@@ -23,10 +25,8 @@ use crate::output::{
     ReadToken, StopReason,
 };
 use crate::peers::{HEARTBEAT_MS, Peers};
-use crate::pg::{Ctx, LoadError, Pg, check_record_versions, is_ahead, needs_key};
+use crate::pg::{Ctx, LoadError, Pg, check_record_versions};
 
-/// Maximum number of client requests that wait for a newer map.
-const MAX_WAITING: usize = 1024;
 /// Maximum number of buffered peer messages for PGs that are not in the map yet.
 const MAX_EARLY: usize = 256;
 
@@ -52,7 +52,7 @@ pub struct OsdCore {
     tick_state: tick::TickState,
     /// Offset of the first tick, so that OSDs that start together do not send heartbeats together.
     phase_ms: u64,
-    waiting: VecDeque<(ConnId, ClientRequest, bool)>,
+    waiting: VecDeque<(ConnId, ClientRequest, Arc<Client>)>,
     early: VecDeque<(OsdId, Incarnation, PeerMessage)>,
     requested_epoch: Epoch,
     room: Room,
@@ -160,41 +160,8 @@ impl OsdCore {
         for (from, incarnation, message) in std::mem::take(&mut self.early) {
             self.handle_peer(self.now, from, incarnation, message);
         }
-        for (conn, request, encrypts) in std::mem::take(&mut self.waiting) {
-            self.handle_request(self.now, conn, request, encrypts);
-        }
-    }
-
-    /// [`Self::handle_request`] for a client that has no keys.
-    pub fn handle_client(&mut self, now: Time, conn: ConnId, request: ClientRequest) {
-        self.handle_request(now, conn, request, false);
-    }
-
-    /// Handles a client request. Every request is eventually answered, unless its connection closes first. `encrypts`: the
-    /// client said in its handshake that it knows the volume to be encrypted.
-    pub fn handle_request(&mut self, now: Time, conn: ConnId, request: ClientRequest, encrypts: bool) {
-        self.now = self.now.max(now);
-        if self.stopped {
-            return;
-        }
-        self.note_activity();
-        let epoch = self.map.epoch;
-        let unready = epoch < self.config.registered;
-        if unready || is_ahead(&request, epoch, self.map.pgs.get(&request.pg)) {
-            if self.waiting.len() >= MAX_WAITING {
-                self.refuse(conn, &request, Refusal::Busy);
-            } else {
-                self.need_map(request.epoch);
-                self.waiting.push_back((conn, request, encrypts));
-            }
-        } else if !encrypts && needs_key(&self.map, &request) {
-            // Older clients know no refusal for a missing key. `Fenced` makes them stop instead of retrying.
-            self.refuse(conn, &request, Refusal::Fenced);
-        } else if self.pgs.contains_key(&request.pg) {
-            self.out.client_at = self.now;
-            self.with(request.pg, |pg, ctx| pg.handle_client(ctx, conn, request));
-        } else {
-            self.refuse(conn, &request, Refusal::NotPrimary { epoch });
+        for (conn, request, client) in std::mem::take(&mut self.waiting) {
+            self.handle_request(self.now, conn, request, &client);
         }
     }
 
@@ -574,10 +541,6 @@ impl OsdCore {
         if matches!(message, PeerMessage::Pg { .. }) && self.early.len() < MAX_EARLY {
             self.early.push_back((from, incarnation, message));
         }
-    }
-
-    fn refuse(&mut self, conn: ConnId, request: &ClientRequest, refusal: Refusal) {
-        self.out.push(Output::Reply { conn, reply: ClientReply { id: request.id, result: Err(refusal) } });
     }
 
     fn stop(&mut self, reason: StopReason) {

@@ -14,6 +14,7 @@
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod backfills;
 mod cleanup;
 mod core;
@@ -25,6 +26,7 @@ pub mod planted;
 mod throttle;
 pub mod time;
 
+pub use access::{Client, Origin};
 pub use core::OsdCore;
 pub use output::{
     CasOutcome, CasToken, Config, ConnId, DownEvidence, InspectToken, ListToken, LoadedPg, Output, PersistToken,

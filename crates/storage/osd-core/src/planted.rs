@@ -89,4 +89,10 @@ cairn_types::planted_bugs! {
     SinceSkips, "since-skips";
     /// A write is accepted although its context is older than a complete snapshot.
     AcceptStaleContext, "accept-stale-context";
+    /// A principal may use a generation that belongs to another.
+    AnyGeneration, "any-generation";
+    /// A principal that may read one volume may read every snapshot, not only that volume's parents.
+    NoParentCheck, "no-parent-check";
+    /// A clone may not read its parents.
+    DenyParents, "deny-parents";
 }

@@ -20,4 +20,4 @@ mod socket;
 mod spin;
 mod start;
 
-pub use start::{Config, Error, run};
+pub use start::{Config, Error, run, run_with_credentials};

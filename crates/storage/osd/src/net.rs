@@ -4,17 +4,25 @@
 //! This module knows nothing about PGs. It turns readiness events into messages and messages into bytes, and reports refused
 //! and broken peer connections. Messages queued for an OSD are dropped with the connection; the core resends them.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::io;
+mod dial;
+mod security;
 
-use cairn_osd_core::{ConnId, Time};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::sync::Arc;
+
+use cairn_identity::Credentials;
+use cairn_osd_core::{Client, ConnId, Time};
 use cairn_rpc::{Address, Connection, ConnectionError, Event, Limits, Local, Reading};
 use cairn_types::io::{ClientReply, ClientRequest};
+use cairn_types::map::ClusterMap;
 use cairn_types::peer::PeerMessage;
-use cairn_types::{Epoch, Incarnation, OsdId};
-use cairn_wire::{CloseReason, Hello, Identity, Message, PROTOCOL, PayloadCheck};
+use cairn_types::security::Security;
+use cairn_types::{Incarnation, OsdId};
+use cairn_wire::{CloseReason, FEATURE_ENCRYPTION, FEATURE_TLS, Hello, Identity, Message, PayloadCheck};
 use mio::{Interest, Registry, Token};
 
+use self::dial::is_refusal;
 use crate::socket::{Listener, Readable, Socket};
 
 /// The first poll token for connections. Lower ones belong to the waker and the listeners.
@@ -29,15 +37,8 @@ const MAX_HANDSHAKES: usize = 256;
 /// Delay before `accept` is retried after it failed.
 const ACCEPT_RETRY_MS: u64 = 500;
 
-/// Delay before redialling an OSD. It doubles with each failure, up to the maximum.
-const MIN_BACKOFF_MS: u64 = 20;
-const MAX_BACKOFF_MS: u64 = 1000;
-
 /// An inbound connection that has not identified itself within this time is closed to free its slot.
 const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
-
-/// Timeout for an outbound connection attempt.
-const DIAL_TIMEOUT_MS: u64 = 1000;
 
 /// Maximum number of messages queued for an OSD while its connection opens.
 const MAX_WAITING: usize = 4096;
@@ -48,8 +49,8 @@ const MISMATCH_LOG_MS: u64 = 10_000;
 /// A network event for the core.
 #[derive(Debug)]
 pub(crate) enum Arrival {
-    /// A client's request, and whether the client knows its volume to be encrypted.
-    Request(ConnId, ClientRequest, bool),
+    /// A client's request, and what its connection's handshake has established.
+    Request(ConnId, ClientRequest, Arc<Client>),
     /// An OSD's message.
     Peer(OsdId, Incarnation, PeerMessage),
     /// The connection to an OSD broke.
@@ -81,12 +82,22 @@ pub(crate) struct Network {
     /// When to retry a failed `accept`. No readiness event will announce the pending connections again.
     accept_retry_at: Option<Time>,
     next_mismatch_log: Time,
+    credentials: Option<Arc<Credentials>>,
+    map: Arc<ClusterMap>,
+    /// A copy of the map's policy, which handshakes share.
+    security: Arc<Security>,
+    policy_grace_until: Time,
+    /// Inbound connections with input for a TLS handshake.
+    ready_handshakes: BTreeSet<usize>,
+    next_refusal_log: Time,
 }
 
 struct Open {
     socket: Socket,
     connection: Connection,
     side: Side,
+    /// Set with [`Side::Client`].
+    client: Option<Arc<Client>>,
     /// Registered for writability.
     writing: bool,
 }
@@ -95,16 +106,14 @@ struct Open {
 enum Side {
     /// Accepted, but no hello received yet.
     Unknown,
-    Client {
-        encrypts: bool,
-    },
+    Client,
     PeerIn(OsdId, Incarnation),
     PeerOut(OsdId),
 }
 
 impl Side {
     fn uses_client_slot(self) -> bool {
-        matches!(self, Self::Unknown | Self::Client { .. })
+        matches!(self, Self::Unknown | Self::Client)
     }
 }
 
@@ -124,7 +133,12 @@ enum Dial {
 }
 
 impl Network {
-    pub(crate) fn new(registry: Registry, mut listeners: Vec<Listener>, local: Local) -> io::Result<Self> {
+    pub(crate) fn new(
+        registry: Registry,
+        mut listeners: Vec<Listener>,
+        local: Local,
+        credentials: Option<Arc<Credentials>>,
+    ) -> io::Result<Self> {
         for (at, listener) in listeners.iter_mut().enumerate() {
             listener.register(&registry, Token(at + 1))?;
         }
@@ -142,18 +156,23 @@ impl Network {
             client_slots: 0,
             accept_retry_at: None,
             next_mismatch_log: Time(0),
+            credentials,
+            map: Arc::default(),
+            security: Arc::default(),
+            policy_grace_until: Time(0),
+            ready_handshakes: BTreeSet::new(),
+            next_refusal_log: Time(0),
         })
     }
 
-    /// Updates the peers' addresses and incarnations from the map. A new incarnation gets a new connection.
-    pub(crate) fn handle_peers(
-        &mut self,
-        epoch: Epoch,
-        osds: impl Iterator<Item = (OsdId, Incarnation, Vec<Address>)>,
-    ) {
-        self.local.epoch = epoch;
-        let mut known = BTreeMap::new();
-        for (osd, incarnation, addresses) in osds {
+    /// Follows the peers' addresses and incarnations, and the security policy. A new incarnation gets a new connection.
+    pub(crate) fn handle_map(&mut self, now: Time, map: &Arc<ClusterMap>, arrivals: &mut Vec<Arrival>) {
+        self.local.epoch = map.epoch;
+        self.map = Arc::clone(map);
+        let (own, mut known) = (self.local.osd, BTreeMap::new());
+        for entry in map.osds.values().filter(|osd| osd.id != own && !map.is_dead(osd.id, osd.incarnation)) {
+            let (osd, incarnation) = (entry.id, entry.incarnation);
+            let addresses: Vec<Address> = entry.addresses.iter().filter_map(|text| text.parse().ok()).collect();
             let same = |peer: &Peer| peer.incarnation == incarnation && peer.addresses == addresses;
             match self.peers.remove(&osd) {
                 Some(peer) if same(&peer) => known.insert(osd, peer),
@@ -169,6 +188,7 @@ impl Network {
         for peer in std::mem::replace(&mut self.peers, known).into_values() {
             self.drop_dialled(&peer);
         }
+        self.follow_policy(now, arrivals);
     }
 
     /// Queues a message for an OSD, and dials it if necessary.
@@ -223,18 +243,25 @@ impl Network {
             self.writable(now, token, arrivals);
         }
         let ended = event.is_read_closed() || event.is_error();
-        if event.is_readable() || ended {
+        if !event.is_readable() && !ended {
+            return;
+        }
+        let is_accepting = |open: &Open| open.side == Side::Unknown && open.connection.is_handshaking();
+        if self.connections.get(&token).is_some_and(is_accepting) {
+            self.ready_handshakes.insert(token);
+        } else {
             self.read(now, token, ended, arrivals);
         }
     }
 
-    /// Continues reading from connections that used up their budget. Returns whether any is still not drained.
+    /// Continues reading from connections that used up their budget, and TLS handshakes. Returns whether work remains.
     pub(crate) fn handle_unfinished(&mut self, now: Time, arrivals: &mut Vec<Arrival>) -> bool {
         for _ in 0..self.unfinished.len() {
             let Some(token) = self.unfinished.pop_front() else { break };
             self.read(now, token, true, arrivals);
         }
-        !self.unfinished.is_empty()
+        self.continue_handshakes(now, arrivals);
+        !self.unfinished.is_empty() || !self.ready_handshakes.is_empty()
     }
 
     /// Expires dials and handshakes, redials peers that have queued messages, and retries `accept`.
@@ -285,7 +312,12 @@ impl Network {
                 );
                 continue;
             }
-            let connection = Connection::accept(self.local, Limits::default());
+            let credentials = self.credentials.as_ref().filter(|_| matches!(socket, Socket::Tcp(_)));
+            // Credentials that were never usable have not let this OSD register either.
+            let connection = match credentials.and_then(|credentials| credentials.current().ok().flatten()) {
+                Some(identity) => Connection::accept_either(self.local, Limits::default(), identity),
+                None => Connection::accept(self.local, Limits::default()),
+            };
             match self.open(socket, connection, Side::Unknown) {
                 Ok(token) => self.handshakes.push_back((now.plus_ms(HANDSHAKE_TIMEOUT_MS), token)),
                 Err(error) => {
@@ -301,43 +333,9 @@ impl Network {
         let dialled = matches!(side, Side::PeerOut(_));
         let interest = if dialled { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
         self.registry.register(&mut socket, Token(token), interest)?;
-        self.connections.insert(token, Open { socket, connection, side, writing: dialled });
+        self.connections.insert(token, Open { socket, connection, side, client: None, writing: dialled });
         self.client_slots += usize::from(side.uses_client_slot());
         Ok(token)
-    }
-
-    fn dial(&mut self, now: Time, osd: OsdId, arrivals: &mut Vec<Arrival>) {
-        let hello = Hello {
-            versions: PROTOCOL,
-            features: self.local.features,
-            required: 0,
-            cluster: self.local.cluster,
-            identity: Identity::Osd { id: self.local.osd, incarnation: self.local.incarnation },
-            to: osd,
-            shard: 0,
-        };
-        // Each failure moves on to the next address, so the first one that works is the best for both sides.
-        let address = self.peers.get(&osd).and_then(|peer| {
-            let index = peer.failures as usize % peer.addresses.len().max(1);
-            peer.addresses.get(index).cloned()
-        });
-        let Some(address) = address else { return self.pause(now, osd) };
-        let opened = Socket::connect(&address)
-            .and_then(|socket| self.open(socket, Connection::dial(hello, Limits::default()), Side::PeerOut(osd)));
-        match opened {
-            Ok(token) => {
-                let peer = self.peers.get_mut(&osd).expect("looked up above");
-                peer.state = Dial::Dialling { token, deadline: now.plus_ms(DIAL_TIMEOUT_MS) };
-            }
-            Err(error) => {
-                if is_refusal(&error) {
-                    arrivals.push(Arrival::PeerRefused(osd));
-                } else if cairn_rpc::is_out_of_files(&error) {
-                    tracing::warn!(%osd, %error, "cannot connect to OSD; raise this daemon's open file limit");
-                }
-                self.pause(now, osd);
-            }
-        }
     }
 
     fn writable(&mut self, now: Time, token: usize, arrivals: &mut Vec<Arrival>) {
@@ -374,6 +372,8 @@ impl Network {
         let Some(open) = self.connections.get_mut(&token) else { return };
         let mut events = std::mem::take(&mut self.events);
         let result = open.connection.on_readable(&mut Readable::new(&mut open.socket, may_have_ended), &mut events);
+        // A welcome, or a step of the TLS handshake.
+        self.unsent.extend((open.connection.wants_write() && !open.writing).then_some(token));
         for event in events.drain(..) {
             self.handle_event(now, token, event, arrivals);
         }
@@ -403,25 +403,13 @@ impl Network {
                 tracing::warn!(limit = MAX_CLIENTS, "rejecting connection: too many clients");
                 self.close_with_reason(token, CloseReason::TooManyConnections);
             }
-            (Event::Hello(hello), Side::Unknown) => {
-                self.unsent.push(token);
-                open.side = match hello.identity {
-                    Identity::Client { .. } => {
-                        Side::Client { encrypts: hello.features & cairn_wire::FEATURE_ENCRYPTION != 0 }
-                    }
-                    Identity::Osd { id, incarnation } => {
-                        self.client_slots -= 1;
-                        // The core verifies the payload, and has damaged data resent.
-                        open.connection.set_payload_check(PayloadCheck::ByReceiver);
-                        Side::PeerIn(id, incarnation)
-                    }
-                };
-            }
+            (Event::Hello(hello), Side::Unknown) => self.handle_hello(now, token, &hello),
             (Event::Welcome(welcome), Side::PeerOut(osd)) => {
                 self.peer_opened(now, token, osd, welcome.incarnation, arrivals)
             }
-            (Event::Message(Message::Request(request)), Side::Client { encrypts }) => {
-                arrivals.push(Arrival::Request(ConnId(token as u64), request, encrypts));
+            (Event::Message(Message::Request(request)), Side::Client) => {
+                let client = open.client.clone().expect("it is set with the side");
+                arrivals.push(Arrival::Request(ConnId(token as u64), request, client));
             }
             (Event::Message(Message::Peer(message)), Side::PeerIn(osd, incarnation)) => {
                 arrivals.push(Arrival::Peer(osd, incarnation, message));
@@ -429,37 +417,39 @@ impl Network {
             (event, side) => {
                 tracing::warn!(?side, ?event, "closing connection: unexpected message");
                 self.close(token);
-                if matches!(side, Side::Client { .. }) {
+                if side == Side::Client {
                     arrivals.push(Arrival::ClientGone(ConnId(token as u64)));
                 }
             }
         }
     }
 
-    /// Checks that the peer has the incarnation that the map names. Messages are valid for one incarnation only.
-    fn peer_opened(
-        &mut self,
-        now: Time,
-        token: usize,
-        osd: OsdId,
-        incarnation: Incarnation,
-        arrivals: &mut Vec<Arrival>,
-    ) {
-        let Some(peer) = self.peers.get_mut(&osd) else {
-            self.close(token);
-            return;
+    fn handle_hello(&mut self, now: Time, token: usize, hello: &Hello) {
+        let Some(origin) = self.connections.get(&token).map(Open::origin) else { return };
+        let peer = match hello.identity {
+            Identity::Osd { id, .. } => Some(id),
+            Identity::Client { .. } => None,
         };
-        if peer.incarnation != incarnation {
-            tracing::debug!(%osd, %incarnation, "peer incarnation differs from the map; waiting for a newer map");
-            self.fail_peer(now, osd, arrivals);
-            return;
+        if let Some(reason) = self.refusal(&origin, peer) {
+            self.log_refusal(now, token, &reason);
+            let is_old_build = reason == CloseReason::TlsRequired && hello.features & FEATURE_TLS == 0;
+            let reason = if is_old_build { CloseReason::MissingFeatures { missing: FEATURE_TLS } } else { reason };
+            return self.close_with_reason(token, reason);
         }
-        peer.state = Dial::Open { token };
-        peer.failures = 0;
-        let waiting = std::mem::take(&mut peer.waiting);
-        for message in waiting {
-            self.send(now, osd, message, arrivals);
-        }
+        let open = self.connections.get_mut(&token).expect("looked up above");
+        open.side = match hello.identity {
+            Identity::Client { volume, .. } => {
+                let encrypts = hello.features & FEATURE_ENCRYPTION != 0;
+                open.client = Some(Arc::new(Client { origin, volume, encrypts }));
+                Side::Client
+            }
+            Identity::Osd { id, incarnation } => {
+                self.client_slots -= 1;
+                // The core verifies the payload, and has damaged data resent.
+                open.connection.set_payload_check(PayloadCheck::ByReceiver);
+                Side::PeerIn(id, incarnation)
+            }
+        };
     }
 
     fn over(&mut self, now: Time, token: usize, error: &ConnectionError, arrivals: &mut Vec<Arrival>) {
@@ -472,46 +462,26 @@ impl Network {
         }
         // Try to send the close reason.
         let _ = open.connection.on_writable(&mut open.socket);
+        if error.is_distrust() {
+            self.log_refusal(now, token, error);
+        }
+        let planned = self.is_planned(now, error);
+        let is_open = |osd| self.peers.get(&osd).is_some_and(|peer| peer.state == Dial::Open { token });
         match side {
+            Side::PeerOut(osd) if planned && is_open(osd) => self.redial(now, osd, arrivals),
             Side::PeerOut(osd) => self.fail_peer(now, osd, arrivals),
             Side::PeerIn(osd, incarnation) => {
                 self.close(token);
                 // The close of an older incarnation's connection may be noticed late. It says nothing about the newer one.
-                if self.peers.get(&osd).is_none_or(|peer| peer.incarnation <= incarnation) {
+                if !planned && self.peers.get(&osd).is_none_or(|peer| peer.incarnation <= incarnation) {
                     arrivals.push(Arrival::PeerLost(osd));
                 }
             }
-            Side::Client { .. } => {
+            Side::Client => {
                 self.close(token);
                 arrivals.push(Arrival::ClientGone(ConnId(token as u64)));
             }
             Side::Unknown => self.close(token),
-        }
-    }
-
-    /// Handles a failed connection to an OSD: drops the queued messages and redials after a backoff.
-    fn fail_peer(&mut self, now: Time, osd: OsdId, arrivals: &mut Vec<Arrival>) {
-        let Some(peer) = self.peers.get(&osd) else { return };
-        if let Dial::Open { .. } = peer.state {
-            arrivals.push(Arrival::PeerLost(osd));
-        }
-        if let Dial::Open { token } | Dial::Dialling { token, .. } = peer.state {
-            self.close(token);
-        }
-        self.pause(now, osd);
-    }
-
-    fn pause(&mut self, now: Time, osd: OsdId) {
-        let Some(peer) = self.peers.get_mut(&osd) else { return };
-        let pause = (MIN_BACKOFF_MS << peer.failures.min(10)).min(MAX_BACKOFF_MS);
-        peer.failures = peer.failures.saturating_add(1);
-        peer.waiting.clear();
-        peer.state = Dial::Idle { not_before: now.plus_ms(pause) };
-    }
-
-    fn drop_dialled(&mut self, peer: &Peer) {
-        if let Dial::Open { token } | Dial::Dialling { token, .. } = peer.state {
-            self.close(token);
         }
     }
 
@@ -549,11 +519,6 @@ fn wait(waiting: &mut VecDeque<PeerMessage>, message: PeerMessage) {
     waiting.push_back(message);
 }
 
-/// Whether the error shows that no process listens at the address.
-fn is_refusal(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Write;
@@ -561,8 +526,8 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use cairn_types::{Generation, SessionId, VolumeId};
-    use cairn_wire::encode_hello;
+    use cairn_types::{Epoch, Generation, SessionId, VolumeId};
+    use cairn_wire::{PROTOCOL, encode_hello};
     use mio::{Events, Poll};
     use uuid::Uuid;
 
@@ -575,7 +540,7 @@ mod tests {
         let listener = Listener::bind(&Address::Unix(socket.to_owned())).unwrap();
         let (incarnation, epoch) = (Incarnation(1), Epoch(1));
         let local = Local { cluster: Uuid::nil(), osd: OWN, incarnation, shards: 1, epoch, features: 0 };
-        let network = Network::new(poll.registry().try_clone().unwrap(), vec![listener], local).unwrap();
+        let network = Network::new(poll.registry().try_clone().unwrap(), vec![listener], local, None).unwrap();
         (poll, network)
     }
 

@@ -6,12 +6,10 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use cairn_osd_core::{CasOutcome, InspectToken, ListToken, OsdCore, Output, PersistToken, ReadToken, Time};
-use cairn_rpc::Address;
 use cairn_store::{Io, Rejection, Store, Token, Usage};
-use cairn_types::map::ClusterMap;
 use cairn_types::peer::Room;
 use cairn_types::scrub::ScrubOutcome;
-use cairn_types::{Epoch, Feature, Incarnation, OsdId};
+use cairn_types::{Epoch, Feature, OsdId};
 use mio::{Events, Poll};
 use rustc_hash::FxHashMap;
 use rustix::time::{ClockId, clock_gettime};
@@ -199,7 +197,7 @@ impl Shard {
         // lease that expired meanwhile nor grant one with an old timestamp.
         let now = now();
         for control_event in control_events {
-            self.handle_control_event(now, control_event)?;
+            self.handle_control_event(now, control_event, &mut arrivals)?;
         }
         if due.is_some_and(|due| due <= now) {
             self.core.handle_timeout(now);
@@ -268,9 +266,9 @@ impl Shard {
 
     fn handle_arrival(&mut self, now: Time, arrival: Arrival) {
         match arrival {
-            Arrival::Request(conn, request, encrypts) => {
+            Arrival::Request(conn, request, client) => {
                 self.requests.begin(now, conn, &request);
-                self.core.handle_request(now, conn, request, encrypts);
+                self.core.handle_request(now, conn, request, &client);
             }
             Arrival::ClientGone(conn) => self.requests.forget(conn),
             Arrival::Peer(osd, incarnation, message) => {
@@ -284,7 +282,12 @@ impl Shard {
         }
     }
 
-    fn handle_control_event(&mut self, now: Time, control_event: ControlEvent) -> Result<(), Ended> {
+    fn handle_control_event(
+        &mut self,
+        now: Time,
+        control_event: ControlEvent,
+        arrivals: &mut Vec<Arrival>,
+    ) -> Result<(), Ended> {
         match control_event {
             ControlEvent::Map(map) => {
                 if let Some(metrics) = self.requests.metrics() {
@@ -293,7 +296,7 @@ impl Shard {
                 if map.allows(Feature::MaskedWal) {
                     self.store.convert_log();
                 }
-                self.network.handle_peers(map.epoch, peers(&map, self.own));
+                self.network.handle_map(now, &map, arrivals);
                 self.core.handle_map(now, map);
             }
             ControlEvent::Decided(token, outcome) => self.core.handle_cas(now, token, &outcome),
@@ -545,14 +548,6 @@ fn log_scrub(outcome: &ScrubOutcome) {
     }
 }
 
-/// All other OSDs that are not declared dead.
-fn peers(map: &ClusterMap, own: OsdId) -> impl Iterator<Item = (OsdId, Incarnation, Vec<Address>)> + '_ {
-    map.osds.values().filter(move |osd| osd.id != own && !map.is_dead(osd.id, osd.incarnation)).map(|osd| {
-        let addresses = osd.addresses.iter().filter_map(|text| text.parse().ok()).collect();
-        (osd.id, osd.incarnation, addresses)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use cairn_disk::{BufferPool, Disk, SimDisk};
@@ -560,7 +555,8 @@ mod tests {
     use cairn_rpc::Local;
     use cairn_store::superblock::COPIES;
     use cairn_store::{FormatOptions, IoOp};
-    use cairn_types::ClusterVersion;
+    use cairn_types::map::ClusterMap;
+    use cairn_types::{ClusterVersion, Incarnation};
     use mio::Waker;
     use uuid::Uuid;
 
@@ -577,7 +573,7 @@ mod tests {
         let inbox = Arc::new(Inbox::new(Arc::clone(&waker)));
         let (osd, incarnation, epoch) = (OsdId(1), Incarnation(1), Epoch(1));
         let local = Local { cluster: Uuid::nil(), osd, incarnation, shards: 1, epoch, features: 0 };
-        let network = Network::new(poll.registry().try_clone().unwrap(), Vec::new(), local).unwrap();
+        let network = Network::new(poll.registry().try_clone().unwrap(), Vec::new(), local, None).unwrap();
         let disk_io = DiskIo::start(disk, BufferPool::new(0), waker, poll.registry()).unwrap();
         let (core, _) = OsdCore::load(Config::new(osd, incarnation, epoch), 1, now(), Epoch(0), Vec::new());
         let (ask, control_requests) = mpsc::channel(1);
@@ -589,7 +585,7 @@ mod tests {
         let (mut shard, _questions) = shard();
         for (cluster_version, converts) in [(ClusterVersion::FIRST, false), (Feature::MaskedWal.version(), true)] {
             let map = ClusterMap { cluster_version, ..ClusterMap::clone(shard.core.map()) };
-            assert!(shard.handle_control_event(now(), ControlEvent::Map(Arc::new(map))).is_ok());
+            assert!(shard.handle_control_event(now(), ControlEvent::Map(Arc::new(map)), &mut Vec::new()).is_ok());
             let is_superblock = |io: Io| matches!(io.op, IoOp::Write { offset, .. } if COPIES.contains(&offset));
             assert_eq!(std::iter::from_fn(|| shard.store.poll_io()).any(is_superblock), converts);
         }

@@ -1,7 +1,7 @@
 //! Non-blocking TCP and Unix sockets behind one type, for the event loop.
 
 use std::io::{self, Read, Write};
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -43,6 +43,14 @@ impl Socket {
             Self::Unix(stream) => stream.take_error()?,
         };
         pending.map_or(Ok(()), Err)
+    }
+
+    /// The other end of a TCP connection.
+    pub(crate) fn remote(&self) -> Option<SocketAddr> {
+        match self {
+            Self::Tcp(stream) => stream.peer_addr().ok(),
+            Self::Unix(_) => None,
+        }
     }
 
     fn source(&mut self) -> &mut dyn Source {

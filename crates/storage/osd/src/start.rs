@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_disk::{BufferPool, Disk, FileDisk, OpenOptions};
+use cairn_identity::Credentials;
 use cairn_meta_client::{MapWatch, MetaClient, MetaError};
 use cairn_osd_core::OsdCore;
 use cairn_proto::convert::{uuid_from, uuid_to};
@@ -14,6 +15,7 @@ use cairn_proto::meta;
 use cairn_rpc::{Address, AddressError, Local};
 use cairn_store::{FormatOptions, Identity, Opened};
 use cairn_types::map::Location;
+use cairn_types::security::SecurityMode;
 use cairn_types::{Epoch, Incarnation, OsdId, SnapId, VolumeId};
 use mio::{Poll, Token, Waker};
 use tokio::sync::mpsc;
@@ -47,7 +49,7 @@ pub struct Config {
     pub location: Location,
     /// ssd, hdd, nvme, ...
     pub device_class: String,
-    /// Allow an address that is not loopback.
+    /// Allow an address that is not loopback, although the credentials do not enforce TLS.
     pub insecure_listen: bool,
     /// Tests only: a file of disk faults to inject (see [`cairn_disk::FaultyDisk`]).
     pub disk_faults: Option<PathBuf>,
@@ -69,10 +71,13 @@ pub enum Error {
     Address(#[from] AddressError),
     /// A listen address is reachable from other machines, and `--insecure-listen` was not given.
     #[error(
-        "{0} can be reached from other machines, and links are not encrypted yet; use a loopback address or a unix \
-         socket, or allow it with --insecure-listen"
+        "{0} can be reached from other machines, and TLS is not enforced; pass --credentials of a cluster that \
+         enforces it, use a loopback address or a unix socket, or allow it with --insecure-listen"
     )]
     Exposed(Address),
+    /// The credential directory cannot be used.
+    #[error(transparent)]
+    Credentials(#[from] cairn_identity::IdentityError),
     /// No listen address was given.
     #[error("the OSD has no listen address; pass --listen unix:/path or tcp:address:port")]
     NoAddress,
@@ -108,14 +113,26 @@ pub enum Error {
     Ended(String),
 }
 
-/// Serves until `shutdown` or a fatal error.
+/// Serves until `shutdown` or a fatal error, with the credentials of this process.
 ///
 /// # Errors
 /// See [`Error`]. Restarting after an error is safe, because all state is reloaded from the disk.
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
+    run_with_credentials(config, cairn_identity::installed(), shutdown).await
+}
+
+/// Like [`run`], with other credentials. `None` means plaintext.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with_credentials(
+    config: Config,
+    credentials: Option<Arc<Credentials>>,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
     become_io_flusher();
     loop {
-        let result = run_once(config.clone(), shutdown.clone()).await;
+        let result = run_once(config.clone(), credentials.clone(), shutdown.clone()).await;
         let Err(Error::Store(cairn_store::Error::Disk(error))) = &result else { return result };
         // Health shows a condition only while its process runs.
         let osd = registered_id(&config).await;
@@ -151,8 +168,14 @@ async fn registered_id(config: &Config) -> Option<OsdId> {
     tokio::task::spawn_blocking(read).await.ok()?
 }
 
-async fn run_once(mut config: Config, shutdown: CancellationToken) -> Result<(), Error> {
-    let addresses = addresses(&config)?;
+async fn run_once(
+    mut config: Config,
+    credentials: Option<Arc<Credentials>>,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
+    let identity = credentials.as_ref().map(|credentials| credentials.current()).transpose()?.flatten();
+    let addresses =
+        addresses(&config, identity.is_some_and(|identity| identity.policy.mode == SecurityMode::Enforced))?;
     // Normalize the addresses for the map.
     config.listen = addresses.iter().map(Address::to_string).collect();
     let (disk, opened) = open(&config).await?;
@@ -169,7 +192,7 @@ async fn run_once(mut config: Config, shutdown: CancellationToken) -> Result<(),
     };
     // Listen before registering. Peers dial a new incarnation at once, and would otherwise be refused.
     let listeners = listen(addresses)?;
-    let client = MetaClient::new(&config.meta)?;
+    let client = MetaClient::with_credentials(&config.meta, credentials)?;
     let registered = tokio::select! {
         registered = register(&config, &client, disk.as_ref(), opened) => registered?,
         () = shutdown.cancelled() => return Ok(()),
@@ -187,16 +210,16 @@ struct Registered {
     epoch: Epoch,
 }
 
-fn addresses(config: &Config) -> Result<Vec<Address>, Error> {
+fn addresses(config: &Config, enforces_tls: bool) -> Result<Vec<Address>, Error> {
     let addresses: Vec<Address> = config.listen.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
     if addresses.is_empty() {
         return Err(Error::NoAddress);
     }
-    if let Some(exposed) = addresses.iter().find(|address| !address.is_local()) {
+    if let Some(exposed) = addresses.iter().find(|address| !address.is_local() && !enforces_tls) {
         if !config.insecure_listen {
             return Err(Error::Exposed(exposed.clone()));
         }
-        tracing::warn!(address = %exposed, "insecure listener: any host that reaches it can read and write every volume");
+        tracing::warn!(address = %exposed, "insecure listener: until TLS is enforced, other hosts can access every volume");
     }
     Ok(addresses)
 }
@@ -262,10 +285,18 @@ async fn register(
         more_layers: !layers.is_empty(),
         ..meta::RegisterOsdRequest::default()
     };
+    let mut refused_at = None;
     let reply = loop {
         match register_with_layers(client, request.clone(), layers.clone()).await {
             // If a registration was applied but its reply lost, only an incarnation number is wasted.
             Err(error) if is_temporary(&error) => tracing::warn!(%error, "waiting for the metadata service"),
+            Err(error)
+                if error.code() == Code::Unauthenticated
+                    && refused_at.get_or_insert_with(Instant::now).elapsed() < RENEWAL_TIMEOUT =>
+            {
+                tracing::warn!(%error, "waiting for a valid TLS certificate");
+                tokio::time::sleep(RENEWAL_RETRY).await;
+            }
             reply => break reply?,
         }
         tokio::time::sleep(REGISTER_RETRY).await;
@@ -340,7 +371,7 @@ async fn serve(
     let inbox = Arc::new(Inbox::new(Arc::clone(&waker)));
     let local = Local { cluster, osd, incarnation, shards: 1, epoch, features: 0 };
     let registry = poll.registry().try_clone().map_err(Error::Loop)?;
-    let network = Network::new(registry, listeners, local).map_err(Error::Loop)?;
+    let network = Network::new(registry, listeners, local, client.credentials()).map_err(Error::Loop)?;
     let disk_io =
         DiskIo::start(Arc::clone(&disk), BufferPool::shared().clone(), waker, poll.registry()).map_err(Error::Loop)?;
 
@@ -392,6 +423,10 @@ async fn serve(
 
 /// Pause between registrations, each of which retries for 10 s.
 const REGISTER_RETRY: Duration = Duration::from_millis(200);
+/// How long an OSD whose certificate is refused waits for its renewal or enrolment, which runs beside it.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Additional pause between registrations meanwhile.
+const RENEWAL_RETRY: Duration = Duration::from_secs(1);
 /// Pause between starts while the filesystem has no space for the superblock.
 const NO_SPACE_RETRY: Duration = Duration::from_secs(2);
 /// How long an OSD whose disk fails at start stays alive to report that.
@@ -403,6 +438,23 @@ const MAX_LAYERS_PER_REQUEST: usize = 4096;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_exposed_address_needs_enforced_tls_or_the_flag() {
+        let config = |insecure_listen| Config {
+            device: PathBuf::new(),
+            size: None,
+            formatted: false,
+            meta: Vec::new(),
+            listen: vec!["tcp:192.0.2.1:7410".into()],
+            location: Location { zone: "z".into(), rack: "r".into(), host: "h".into() },
+            device_class: "ssd".into(),
+            insecure_listen,
+            disk_faults: None,
+        };
+        assert!(matches!(addresses(&config(false), false), Err(Error::Exposed(_))));
+        assert!(addresses(&config(false), true).is_ok() && addresses(&config(true), false).is_ok());
+    }
 
     #[test]
     fn layers_are_named_in_parts_and_none_is_left_out() {

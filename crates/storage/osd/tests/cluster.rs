@@ -1,13 +1,16 @@
 //! Runs a metadata member, three file-backed OSDs and a client in one process, over real sockets. Written data must be
 //! readable across OSD stops and restarts.
 
+#[path = "cluster/security.rs"]
+mod security;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_client::{Claim, Holding, Options, Volume};
-use cairn_meta_client::{MapWatch, MetaClient};
+use cairn_meta_client::{Credentials, MapWatch, MetaClient};
 use cairn_proto::meta;
 use cairn_types::map::{ClusterMap, Location};
 use cairn_types::volume::AttachMode;
@@ -46,25 +49,29 @@ struct Cluster {
 
 impl Cluster {
     async fn start(osds: usize) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let members = vec![(1, address.clone())];
-        let mut config = cairn_meta::Config::new(1, dir.path().join("meta"), address.clone(), members);
-        config.heartbeat = Duration::from_millis(50);
-        config.election = Duration::from_millis(300);
-        let stop = CancellationToken::new();
-        let task = tokio::spawn(cairn_meta::serve(config, listener, stop.clone()));
-        let client = MetaClient::new(&[&address]).unwrap();
-        let maps = client.watch_map();
-        let meta = Running { stop, task };
-        let mut cluster = Self { dir, address, meta, osds: Vec::new(), client, maps };
+        let mut cluster = Self::without_osds(tempfile::tempdir().unwrap(), None, None).await;
         for at in 0..osds {
             cluster.osds.push(None);
             cluster.start_osd(at);
         }
         cluster.wait("all OSDs are up", |map| map.osds.values().filter(|osd| osd.up).count() == osds).await;
         cluster
+    }
+
+    async fn without_osds(dir: TempDir, member: Option<Arc<Credentials>>, admin: Option<Arc<Credentials>>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let members = vec![(1, address.clone())];
+        let mut config = cairn_meta::Config::new(1, dir.path().join("meta"), address.clone(), members);
+        config.heartbeat = Duration::from_millis(50);
+        config.election = Duration::from_millis(300);
+        config.credentials = member;
+        let stop = CancellationToken::new();
+        let task = tokio::spawn(cairn_meta::serve(config, listener, stop.clone()));
+        let client = MetaClient::with_credentials(&[&address], admin).unwrap();
+        let maps = client.watch_map();
+        let meta = Running { stop, task };
+        Self { dir, address, meta, osds: Vec::new(), client, maps }
     }
 
     fn device(&self, at: usize) -> PathBuf {
@@ -111,7 +118,7 @@ impl Cluster {
         .await;
     }
 
-    async fn volume(&mut self) -> Volume {
+    async fn create_pool(&mut self) {
         let pool = meta::Pool {
             name: "default".into(),
             size: 3,
@@ -124,6 +131,10 @@ impl Cluster {
             meta::CreatePoolRequest { mutation: None, pool: Some(pool), allow_degraded: false, expected_osds: 0 };
         self.client.create_pool(request).await.unwrap();
         self.all_in_sync().await;
+    }
+
+    async fn volume(&mut self) -> Volume {
+        self.create_pool().await;
         let request = meta::CreateVolumeRequest {
             name: "v".into(),
             pool: "default".into(),

@@ -2,7 +2,10 @@
 //! own. An event loop calls [`Connection::on_readable`] and [`Connection::on_writable`] when its poller says so.
 
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 
+use cairn_identity::{Identity, Peer, TLS_HANDSHAKE_BYTE};
+use cairn_types::security::Caller;
 use cairn_types::{Epoch, Incarnation, OsdId};
 use cairn_wire::{
     CloseReason, Decoder, Frame, Hello, Message, PROTOCOL, PayloadCheck, VersionRange, Welcome, WireError,
@@ -12,6 +15,7 @@ use uuid::Uuid;
 
 use crate::mismatch::Mismatch;
 use crate::outbox::{Outbox, QueueError};
+use crate::tls::{Handshake, Tls, TlsError};
 
 /// If at least this many bytes of a payload are missing, they are received directly into its buffer.
 const DIRECT_MIN: usize = 16 << 10;
@@ -139,9 +143,69 @@ pub enum ConnectionError {
     /// The received bytes are not a valid frame.
     #[error("invalid data on the connection: {0}")]
     Wire(#[from] WireError),
+    /// This side refused the dialler's certificate, for this reason.
+    #[error("{0}")]
+    Unauthenticated(String),
+    /// TLS failed, or this side does not trust the OSD that it dialled.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     /// The stream failed.
     #[error("the connection failed: {0}")]
-    Io(#[from] io::Error),
+    Io(io::Error),
+}
+
+impl ConnectionError {
+    /// Whether either side has refused the other for its certificate, or for the lack of one.
+    #[must_use]
+    pub fn is_distrust(&self) -> bool {
+        use CloseReason::{CertificateExpired, CertificateRejected, CertificateRevoked, TlsRequired};
+        matches!(
+            self,
+            Self::Unauthenticated(_)
+                | Self::Tls(TlsError::Expired(_) | TlsError::Untrusted(_) | TlsError::Credentials(_))
+                | Self::ClosedByPeer(TlsRequired | CertificateExpired | CertificateRejected | CertificateRevoked)
+        )
+    }
+}
+
+impl From<io::Error> for ConnectionError {
+    fn from(error: io::Error) -> Self {
+        error.downcast().map_or_else(Self::Io, Self::Tls)
+    }
+}
+
+/// What is between the frames and the socket.
+#[derive(Debug)]
+enum Transport {
+    Plain,
+    /// Accepted; the first byte will tell whether the dialler uses TLS.
+    Undecided(Arc<Identity>),
+    Tls(Box<Tls>),
+}
+
+impl Transport {
+    fn read(&mut self, from: &mut impl Read, into: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain => from.read(into),
+            Self::Tls(tls) => tls.over(from).read(into),
+            Self::Undecided(identity) => {
+                let received = from.read(into)?;
+                if into[..received].first() != Some(&TLS_HANDSHAKE_BYTE) {
+                    *self = Self::Plain;
+                    return Ok(received);
+                }
+                *self = Self::Tls(Tls::accept(Arc::clone(identity), &into[..received])?);
+                self.read(from, into)
+            }
+        }
+    }
+
+    fn tls(&self) -> Option<&Tls> {
+        match self {
+            Self::Tls(tls) => Some(tls),
+            Self::Plain | Self::Undecided(_) => None,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -157,6 +221,7 @@ enum State {
 #[derive(Debug)]
 pub struct Connection {
     state: State,
+    transport: Transport,
     shard: u16,
     decoder: Decoder,
     outbox: Outbox,
@@ -173,7 +238,19 @@ impl Connection {
         connection
     }
 
-    /// The accepting side.
+    /// The dialling side with TLS. The hello is sent once the OSD's certificate is verified.
+    pub(crate) fn dial_tls(hello: Hello, limits: Limits, handshake: Handshake) -> Result<Self, TlsError> {
+        Ok(Self { transport: Transport::Tls(Tls::dial(handshake)?), ..Self::dial(hello, limits) })
+    }
+
+    /// The accepting side, for TLS or plaintext. It refuses a TLS dialler without a valid certificate. Whether to serve
+    /// plaintext or a [`Self::caller`] is for the owner to decide at the hello.
+    #[must_use]
+    pub fn accept_either(local: Local, limits: Limits, identity: Arc<Identity>) -> Self {
+        Self { transport: Transport::Undecided(identity), ..Self::accept(local, limits) }
+    }
+
+    /// The accepting side, for plaintext.
     #[must_use]
     pub fn accept(local: Local, limits: Limits) -> Self {
         Self::new(State::AwaitHello(local), 0, limits)
@@ -182,6 +259,7 @@ impl Connection {
     fn new(state: State, shard: u16, limits: Limits) -> Self {
         Self {
             state,
+            transport: Transport::Plain,
             shard,
             decoder: Decoder::new(limits.payload_check),
             outbox: Outbox::new(limits.queue_bytes),
@@ -194,6 +272,22 @@ impl Connection {
     #[must_use]
     pub fn is_open(&self) -> bool {
         matches!(self.state, State::Open { .. })
+    }
+
+    /// The verified certificate of the other end; `None` for plaintext.
+    #[must_use]
+    pub fn caller(&self) -> Option<&Caller> {
+        self.transport.tls()?.caller()
+    }
+
+    /// Whether the next read may be a step of a TLS handshake, which takes far longer than other reads.
+    #[must_use]
+    pub fn is_handshaking(&self) -> bool {
+        match &self.transport {
+            Transport::Plain => false,
+            Transport::Undecided(_) => true,
+            Transport::Tls(tls) => tls.peer().is_none(),
+        }
     }
 
     /// Queues an operation. All that is queued before the next write goes in as few frames as possible and in one
@@ -217,16 +311,22 @@ impl Connection {
         self.outbox.len()
     }
 
-    /// Whether there is something to write: ask the poller for writability only after a write left this true.
+    /// Whether there is something to write: ask the poller for writability only after a write left this true. A read
+    /// may make it true.
     #[must_use]
     pub fn wants_write(&self) -> bool {
-        !self.outbox.is_empty()
+        (!self.outbox.is_empty() && !self.is_handshaking()) || self.transport.tls().is_some_and(Tls::wants_write)
     }
 
     /// Closes the connection: queued messages are dropped, and the reason is queued as the last frame. Write it, then drop
     /// the connection.
     pub fn close(&mut self, reason: CloseReason) {
         self.outbox.clear();
+        self.close_after_queued(reason);
+    }
+
+    /// Like [`Self::close`], but the reason follows the queued messages.
+    pub fn close_after_queued(&mut self, reason: CloseReason) {
         self.outbox.push_frame(encode_close(reason));
         self.state = State::Closing(reason);
     }
@@ -236,7 +336,16 @@ impl Connection {
     /// # Errors
     /// When the stream failed.
     pub fn on_writable(&mut self, to: &mut impl Write) -> Result<(), ConnectionError> {
-        Ok(self.outbox.write(to)?)
+        let Transport::Tls(tls) = &mut self.transport else { return Ok(self.outbox.write(to)?) };
+        let mut to = tls.over(to);
+        self.outbox.write(&mut to)?;
+        if !self.outbox.is_empty() {
+            return Ok(());
+        }
+        match to.flush() {
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Reads the available input and appends its events to `events`. Events before an error are valid.
@@ -283,11 +392,11 @@ impl Connection {
     fn receive(&mut self, from: &mut impl Read, events: &mut Vec<Event>) -> Result<usize, ConnectionError> {
         if self.decoder.payload_missing() >= DIRECT_MIN {
             let asked = self.decoder.payload_missing().min(RECEIVE_MAX);
-            let received = self.decoder.payload_space(asked, |space| from.read(space))?;
+            let received = self.decoder.payload_space(asked, |space| self.transport.read(from, space))?;
             self.decode(0, events)?;
             return Ok(received);
         }
-        let received = from.read(&mut self.staging)?;
+        let received = self.transport.read(from, &mut self.staging)?;
         self.decode(received, events)?;
         Ok(received)
     }
@@ -324,6 +433,7 @@ impl Connection {
             }
             (Frame::Hello(hello), State::AwaitHello(local)) => match local.answer(&hello) {
                 Ok(welcome) => {
+                    self.authenticate()?;
                     self.outbox.push_frame(encode_welcome(&welcome));
                     self.open(welcome.version);
                     events.push(Event::Hello(hello));
@@ -356,6 +466,18 @@ impl Connection {
             }
         }
         Ok(())
+    }
+
+    /// Refuses a TLS dialler whose certificate is not valid. Its hello has been read, so the reason is not lost to a reset.
+    fn authenticate(&mut self) -> Result<(), ConnectionError> {
+        let (reason, cause) = match self.transport.tls().map(Tls::peer) {
+            None | Some(Some(Peer::Verified(_))) => return Ok(()),
+            Some(Some(Peer::Expired(_, cause))) => (CloseReason::CertificateExpired, cause.clone()),
+            Some(Some(Peer::Rejected(cause))) => (CloseReason::CertificateRejected, cause.clone()),
+            Some(_) => (CloseReason::TlsRequired, "the dialler has sent no certificate".to_owned()),
+        };
+        self.close(reason);
+        Err(ConnectionError::Unauthenticated(cause))
     }
 
     fn open(&mut self, version: u16) {

@@ -14,7 +14,7 @@ use cairn_wire::{CloseReason, Hello, Message, Welcome};
 use tokio::time::{Sleep, sleep, timeout};
 
 use crate::connection::{Connection, ConnectionError, Event, Limits, Reading};
-use crate::{Address, Mismatch, QueueError, Stream};
+use crate::{Address, Mismatch, QueueError, Stream, Trust};
 
 /// Pauses between attempts to dial.
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +53,8 @@ pub struct LinkConfig {
     pub backoff: Backoff,
     /// Limits of the connection.
     pub limits: Limits,
+    /// Whether to use TLS, and which certificate the OSD must have.
+    pub trust: Trust,
 }
 
 /// What happened on a link.
@@ -105,6 +107,11 @@ impl LinkError {
             _ => None,
         }
     }
+
+    /// Whether the OSD was reached, and a build or a certificate is the cause.
+    fn is_answer(&self) -> bool {
+        self.mismatch().is_some() || matches!(self, Self::Connection(error) if error.is_distrust())
+    }
 }
 
 /// A connection that was just made.
@@ -124,11 +131,17 @@ pub struct Dialled {
 ///
 /// # Errors
 /// When connecting or the handshake fails or times out.
-pub async fn dial(address: &Address, hello: Hello, limits: Limits, deadline: Duration) -> Result<Dialled, LinkError> {
+pub async fn dial(
+    address: &Address,
+    hello: Hello,
+    limits: Limits,
+    deadline: Duration,
+    trust: &Trust,
+) -> Result<Dialled, LinkError> {
     let attempt = async {
         let connected = Stream::connect(address).await;
         let mut stream = connected.map_err(|source| LinkError::Connect { address: address.clone(), source })?;
-        let mut connection = Connection::dial(hello, limits);
+        let mut connection = trust.dial(address, hello, limits).map_err(ConnectionError::Tls)?;
         let (welcome, early) = poll_fn(|cx| poll_welcome(&mut stream, &mut connection, cx)).await?;
         Ok(Dialled { stream, connection, welcome, early })
     };
@@ -147,11 +160,10 @@ fn poll_welcome(
     if let Some(Event::Welcome(welcome)) = events.next() {
         return Poll::Ready(Ok((welcome, events.filter_map(Event::into_message).collect())));
     }
-    if read.is_err() {
-        // Sends the reason to the peer. A failure is expected if the peer has gone.
-        let _ = connection.on_writable(&mut stream.polled(cx));
-    }
+    // Sends the next step of the TLS handshake, or the reason for an error.
+    let written = connection.on_writable(&mut stream.polled(cx));
     read?;
+    written?;
     Poll::Pending
 }
 
@@ -218,6 +230,16 @@ impl Link {
         self.state = State::Idle;
     }
 
+    /// Uses `trust` from the next connection on. An open connection that no longer fits it is closed and dialled again.
+    pub fn set_trust(&mut self, trust: Trust) {
+        self.config.trust = trust;
+        if let State::Open { stream: Stream::Tcp(_), connection } = &self.state
+            && self.config.trust.is_outdated(connection)
+        {
+            self.reset(self.config.addresses.clone());
+        }
+    }
+
     /// Writes what is queued, reads what has come, dials when there is no connection, and returns what happened
     /// next.
     pub fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<LinkEvent> {
@@ -232,6 +254,12 @@ impl Link {
                     Poll::Pending => return Poll::Pending,
                 },
                 State::Dialling(dialling) => match dialling.as_mut().poll(cx) {
+                    // The policy has changed during the handshake.
+                    Poll::Ready(Ok(Dialled { stream: Stream::Tcp(_), connection, .. }))
+                        if self.config.trust.is_outdated(&connection) =>
+                    {
+                        return Poll::Ready(self.fail(LinkError::Reset));
+                    }
                     Poll::Ready(Ok(Dialled { stream, connection, welcome, early })) => {
                         self.failures = 0;
                         self.received.extend(early.into_iter().map(LinkEvent::Message));
@@ -298,10 +326,10 @@ fn poll_open(
 async fn dial_any(config: LinkConfig) -> Result<Dialled, LinkError> {
     let mut last = LinkError::NoAddress;
     for address in &config.addresses {
-        match dial(address, config.hello, config.limits, config.deadline).await {
+        match dial(address, config.hello, config.limits, config.deadline, &config.trust).await {
             Ok(open) => return Ok(open),
             // An unreachable address must not hide what the OSD said at another.
-            Err(_) if last.mismatch().is_some() => {}
+            Err(_) if last.is_answer() => {}
             Err(error) => last = error,
         }
     }

@@ -1,6 +1,9 @@
 //! Connections over an in-memory pipe with short reads and writes, and links over real sockets against an event loop like an
 //! OSD's.
 
+#[path = "connections/tls.rs"]
+mod tls;
+
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, Read, Write};
@@ -11,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_rpc::{
     Address, Backoff, Connection, ConnectionError, Event, Limits, Link, LinkConfig, LinkError, LinkEvent, Local,
-    QueueError,
+    QueueError, Trust,
 };
 use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData, ReplyBody};
 use cairn_types::{
@@ -369,6 +372,7 @@ fn link(address: Address) -> Link {
         deadline: Duration::from_secs(20),
         backoff: Backoff { first: Duration::from_millis(1), longest: Duration::from_millis(5) },
         limits: Limits::default(),
+        trust: Trust::default(),
     })
 }
 
@@ -417,7 +421,9 @@ async fn a_link_without_anybody_there_says_why_and_goes_on() {
 async fn a_silent_listener_meets_the_deadline() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let address = Address::Tcp { host: "127.0.0.1".into(), port: listener.local_addr().expect("bound").port() };
-    let error = cairn_rpc::dial(&address, hello(), Limits::default(), Duration::from_millis(50)).await.unwrap_err();
+    let error = cairn_rpc::dial(&address, hello(), Limits::default(), Duration::from_millis(50), &Trust::default())
+        .await
+        .unwrap_err();
     assert_eq!(error.to_string(), format!("no answer from {address} within 50 ms"));
 }
 

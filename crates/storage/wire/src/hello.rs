@@ -30,6 +30,10 @@ impl VersionRange {
 /// A bit of [`Hello::features`]: the client knows that its volume is encrypted, and will not take ciphertext for data.
 pub const FEATURE_ENCRYPTION: u64 = 1;
 
+/// A bit of [`Hello::features`]: the dialler's build has TLS. An OSD that requires TLS reports this bit as missing to an
+/// earlier build, which does not know [`CloseReason::TlsRequired`] and would retry silently.
+pub const FEATURE_TLS: u64 = 2;
+
 /// The identity of the dialling side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Identity {
@@ -142,6 +146,26 @@ pub enum CloseReason {
     /// The closing side is shutting down.
     #[error("the other side is shutting down")]
     ShuttingDown,
+    /// The OSD is in enforced mode, and the dialler has sent no certificate.
+    #[error(
+        "the cluster requires TLS with a certificate; pass --credentials, or enrol this host (`cairn security enrol`)"
+    )]
+    TlsRequired,
+    /// The dialler's certificate has expired.
+    #[error("the certificate has expired by the OSD's clock; run `cairn security renew` (a daemon renews by itself)")]
+    CertificateExpired,
+    /// The dialler's certificate is invalid, or does not belong to the OSD that the dialler claims to be.
+    #[error(
+        "the certificate is from another cluster, from a CA that has been replaced, for another host or not valid yet; \
+         use a credential of this cluster (`cairn security issue`), and check the clocks"
+    )]
+    CertificateRejected,
+    /// An administrator has revoked the dialler's certificate.
+    #[error("the certificate is revoked; ask an administrator for a new one")]
+    CertificateRevoked,
+    /// The connection does not fit the security policy any more. A new one may.
+    #[error("the security policy has changed")]
+    PolicyChanged,
     /// A reason that this build does not know.
     #[error("the other side closed the connection with unknown reason code {code}")]
     Unknown {
@@ -247,6 +271,11 @@ impl CloseReason {
             Self::BadFrame => (9, 0),
             Self::Replaced => (10, 0),
             Self::ShuttingDown => (11, 0),
+            Self::TlsRequired => (12, 0),
+            Self::CertificateExpired => (13, 0),
+            Self::CertificateRejected => (14, 0),
+            Self::CertificateRevoked => (15, 0),
+            Self::PolicyChanged => (16, 0),
             Self::Unknown { code } => (code, 0),
         };
         out.put_u16_le(code);
@@ -268,6 +297,11 @@ impl CloseReason {
             9 => Self::BadFrame,
             10 => Self::Replaced,
             11 => Self::ShuttingDown,
+            12 => Self::TlsRequired,
+            13 => Self::CertificateExpired,
+            14 => Self::CertificateRejected,
+            15 => Self::CertificateRevoked,
+            16 => Self::PolicyChanged,
             code => Self::Unknown { code },
         })
     }

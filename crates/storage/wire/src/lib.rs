@@ -38,7 +38,7 @@ mod zeros;
 pub use decode::{Decoder, Frame, PayloadCheck};
 pub use encode::{EncodedFrame, FrameBuilder, FrameFull, encode_close, encode_hello, encode_welcome};
 pub use error::WireError;
-pub use hello::{CloseReason, FEATURE_ENCRYPTION, Hello, Identity, VersionRange, Welcome};
+pub use hello::{CloseReason, FEATURE_ENCRYPTION, FEATURE_TLS, Hello, Identity, VersionRange, Welcome};
 pub use zeros::zeros;
 
 use cairn_types::io::{ClientReply, ClientRequest};

@@ -452,6 +452,11 @@ fn every_reason_to_hang_up_survives() {
         CloseReason::BadFrame,
         CloseReason::Replaced,
         CloseReason::ShuttingDown,
+        CloseReason::TlsRequired,
+        CloseReason::CertificateExpired,
+        CloseReason::CertificateRejected,
+        CloseReason::CertificateRevoked,
+        CloseReason::PolicyChanged,
         CloseReason::Unknown { code: 4000 },
     ];
     for reason in reasons {

@@ -3,6 +3,7 @@
 use std::hint::black_box;
 
 use bytes::Bytes;
+use cairn_cipher::{Cipher, DataKey};
 use cairn_disk::{BufferPool, SimDisk};
 use cairn_meta_core::{Machine, MemoryState};
 use cairn_placement::Placer;
@@ -34,6 +35,24 @@ fn checksum_of_a_block() -> u32 {
 #[divan::bench(args = [32, 4096])]
 fn checksum_crc32c(bytes: usize) -> u32 {
     crc32c::crc32c(black_box(&BLOCK[..bytes]))
+}
+
+#[divan::bench(args = [4096, 1 << 20])]
+fn cipher_encrypt(bencher: Bencher, bytes: usize) {
+    bench_cipher(bencher, bytes, Cipher::encrypt);
+}
+
+#[divan::bench(args = [4096, 1 << 20])]
+fn cipher_decrypt(bencher: Bencher, bytes: usize) {
+    bench_cipher(bencher, bytes, Cipher::decrypt);
+}
+
+fn bench_cipher(bencher: Bencher, bytes: usize, apply: fn(&Cipher, u64, &mut [u8])) {
+    let key: Vec<u8> = (0..DataKey::LEN as u8).collect();
+    let (cipher, mut data) = (Cipher::new(&DataKey::from_bytes(&key).unwrap()), vec![7; bytes]);
+    bencher.counter(divan::counter::BytesCount::new(bytes)).bench_local(|| apply(&cipher, 1, black_box(&mut data)));
+    apply(&cipher, 2, &mut data);
+    assert_ne!(data[..BLOCK.len()], BLOCK);
 }
 
 #[divan::bench(args = [1, 32])]

@@ -19,7 +19,7 @@ pub(crate) fn command(seq: u64, payload: Payload) -> Vec<u8> {
 pub(crate) fn cluster(osds: u32) -> impl Iterator<Item = Payload> {
     let node = RegisterNodeRequest { name: "node".into(), location: place(0), ..Default::default() };
     let first = [
-        Payload::InitCluster(InitCluster { cluster: uuid(0), min_protocol: 2, cluster_version: 0 }),
+        Payload::InitCluster(InitCluster { cluster: uuid(0), min_protocol: 2, cluster_version: 0, security: None }),
         Payload::RegisterNode(node),
     ];
     first.into_iter().chain((0..osds).map(osd))

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
+use cairn_osd_core::Client;
 use cairn_proto::meta::CommandReply;
 use cairn_types::io::{ClientReply, ClientRequest};
 use cairn_types::map::ClusterMap;
@@ -44,11 +45,15 @@ pub(crate) enum Body {
     },
     Request {
         link: u64,
+        /// What the handshake of the connection has established.
+        client: Arc<Client>,
         request: Box<ClientRequest>,
     },
     Reply {
         link: u64,
         reply: ClientReply,
+        /// For the checks: it says that the client is fenced, although its attachment has not ended.
+        is_denial: bool,
     },
     Raft(Box<cairn_proto::meta_raft::PeerMessage>),
     Ask {

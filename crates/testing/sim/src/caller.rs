@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use cairn_meta_core::version;
 use cairn_proto::meta::Command;
 use cairn_proto::meta::command::Payload;
 use prost::Message as _;
@@ -33,16 +34,22 @@ impl<T> Caller<T> {
 
     /// Begins a call; `what` comes back with the answer.
     pub(crate) fn call(&mut self, bus: &mut Bus, payload: Payload, what: T) {
+        self.call_as(bus, "", payload, what);
+    }
+
+    /// The same with a principal. Without one the metadata service allows everything.
+    pub(crate) fn call_as(&mut self, bus: &mut Bus, principal: &str, payload: Payload, what: T) {
         self.next += 1;
         let seq = self.next;
         let acked_through = self.open.keys().next().map_or(seq - 1, |first| first - 1);
         let command = Command {
-            version: 1,
+            version: version::needed_by(&payload).0,
             session: self.session.to_be_bytes().to_vec().into(),
             seq,
             acked_through,
             request_id: String::new(),
             now_s: (1_700_000_000 + bus.now / 1_000_000_000).saturating_add_signed(self.skew),
+            principal: principal.to_owned(),
             payload: Some(payload),
         };
         let bytes = command.encode_to_vec();

@@ -1,6 +1,7 @@
 //! A simulated client: the real client core over faulty links. It attaches one volume at a time, issues operations and
 //! records their results in the history.
 
+mod access;
 mod snapshots;
 mod stale;
 mod tenancy;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_client_core::{Config, Core, OpId, Output, Parent, Timing};
+use cairn_osd_core::Client;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
 use cairn_proto::meta::{
@@ -20,13 +22,14 @@ use cairn_proto::meta::{
 use cairn_types::map::ClusterMap;
 use cairn_types::{BLOCK_SIZE, Epoch, Generation, OsdId, PoolId, SessionId, SnapId, VolumeId};
 
-use crate::Options;
 use crate::bus::{Body, Bus, Event, MS, Nanos, Node, SECOND};
 use crate::caller::Caller;
 use crate::history::{Block, History};
+use crate::meta::Lineage;
 use crate::osd::Directory;
 use crate::profile::Profile;
 use crate::tenant::{Tenant, TenantResponse};
+use crate::{Options, encryption};
 
 /// Maximum number of operations in flight.
 const WINDOW: usize = 4;
@@ -93,6 +96,7 @@ enum AttachState {
 struct Link {
     serial: u64,
     up: bool,
+    client: Arc<Client>,
 }
 
 /// One simulated client.
@@ -135,8 +139,8 @@ pub(crate) struct ClientHost {
     stays: bool,
     /// The client attaches no volume and only reads snapshots.
     pub(crate) views: bool,
-    /// The snapshots that it may read, with the parent chain of each snapshot of a clone.
-    pub(crate) lineage: BTreeMap<SnapId, Vec<meta::Parent>>,
+    /// The snapshots that it may read.
+    pub(crate) lineage: Lineage,
     view: SnapId,
     /// The snapshot before the one being read, if any.
     since: SnapId,
@@ -154,6 +158,11 @@ pub(crate) struct ClientHost {
     stale_from: Option<Nanos>,
     /// While set, the client only executes this tenant's requests.
     pub(crate) tenant: Option<Tenant>,
+    /// The session's volume is encrypted.
+    encrypts: bool,
+    revocation: access::Revocation,
+    /// A violation of access control that the client has seen.
+    pub(crate) breach: Option<String>,
 }
 
 impl ClientHost {
@@ -196,6 +205,9 @@ impl ClientHost {
             snapshots: 0,
             stale_from: None,
             tenant: None,
+            encrypts: false,
+            revocation: access::Revocation::default(),
+            breach: None,
         }
     }
 
@@ -356,6 +368,7 @@ impl ClientHost {
             if self.views {
                 self.view_next(bus);
             }
+            self.replay(bus, directory);
             let silent = self.links.iter().filter(|(_, link)| !link.up).map(|(osd, _)| *osd).collect::<Vec<_>>();
             for osd in silent {
                 self.dial(bus, directory, osd);
@@ -405,11 +418,16 @@ impl ClientHost {
                     core.handle_link_up(now, *osd);
                 }
             }
-            Body::Reply { link, reply } => {
+            Body::Reply { link, reply, is_denial } => {
+                self.check_replay(bus, &reply);
                 self.count_stale_reply(bus, &reply);
                 let osd = self.links.iter().find(|(_, known)| known.serial == link && known.up).map(|(osd, _)| *osd);
                 if let (Some(osd), AttachState::Working { core }) = (osd, &mut self.attach_state) {
                     core.handle_reply(now, osd, reply);
+                    // The core ignores the refusal of a request that it no longer waits for.
+                    if is_denial && core.fatal().is_some() && !self.revocation.expected {
+                        self.breach = Some(format!("{osd} denied a request of a valid attachment"));
+                    }
                 }
             }
             _ => {
@@ -458,11 +476,11 @@ impl ClientHost {
             max_ops: 64,
             max_bytes: 16 << 20,
             max_requests: 64,
-            ciphers: cairn_client_core::Ciphers::default(),
+            ciphers: encryption::ciphers(volume.data_id(), volume.key_id, &volume.parents),
             timing: Timing { resend: Duration::from_secs(2), ..Timing::default() },
         };
         bus.say(|| format!("client {} starts I/O under g{}", self.index, reply.generation));
-        self.generation = reply.generation;
+        (self.generation, self.encrypts) = (reply.generation, volume.key_id != 0);
         (self.inherits, self.copying) = (!config.parents.is_empty(), None);
         let mut core = Box::new(Core::new(config, bus.rng.next()));
         core.handle_map(Duration::from_nanos(bus.now), Arc::clone(&self.map));
@@ -493,7 +511,7 @@ impl ClientHost {
 
     fn dial(&mut self, bus: &mut Bus, directory: &Directory, osd: OsdId) {
         self.serial += 1;
-        self.links.insert(osd, Link { serial: self.serial, up: false });
+        self.links.insert(osd, Link { serial: self.serial, up: false, client: self.handshake() });
         if let Some(index) = directory.index.get(&osd) {
             bus.send(self.node(), Node::Osd(*index), Body::Dial { osd, link: self.serial });
         }
@@ -509,11 +527,13 @@ impl ClientHost {
                     self.links.remove(&osd);
                 }
                 Output::Send { to, request } => {
-                    let link = self.links.get(&to).filter(|link| link.up).map(|link| link.serial);
-                    if let (Some(link), Some(index)) = (link, directory.index.get(&to)) {
+                    let link =
+                        self.links.get(&to).filter(|link| link.up).map(|link| (link.serial, Arc::clone(&link.client)));
+                    if let (Some((link, client)), Some(index)) = (link, directory.index.get(&to)) {
+                        self.probe(bus, directory, to, &request);
                         let stale = self.stale_copy(bus.now, &request);
                         for request in std::iter::once(request).chain(stale) {
-                            let body = Body::Request { link, request: Box::new(request) };
+                            let body = Body::Request { link, client: Arc::clone(&client), request: Box::new(request) };
                             bus.send(self.node(), Node::Osd(*index), body);
                         }
                     }

@@ -12,6 +12,7 @@ use cairn_types::{BLOCK_SIZE, SnapId, VolumeId};
 
 use crate::check::linear::beginning;
 use crate::client::BLOCKS;
+use crate::encryption;
 use crate::plan::ALONE;
 use crate::world::{Setup, World};
 
@@ -71,7 +72,10 @@ impl World {
             ..Default::default()
         };
         self.clones.asked = true;
-        self.keeper.call(&mut self.bus, Payload::CreateVolume(request), Setup::Clone(parent, snapshot));
+        // The first volume may have key 1. A clone without a key of its own has its parent's.
+        let next = self.clones.made.len() as u64 + 2;
+        let key_id = if self.profile.encrypts && self.bus.rng.chance(700) { next } else { 0 };
+        self.keeper.call(&mut self.bus, encryption::creation(request, key_id, 1..next), Setup::Clone(parent, snapshot));
     }
 
     /// Handles the reply to a clone request. The request fails if the snapshot was deleted meanwhile.

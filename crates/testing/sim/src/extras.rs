@@ -8,6 +8,7 @@ use crate::faults::{Direction, DiskFault, Fault, Peers, Pick};
 use crate::rebalance::Move;
 use crate::report::Effort;
 use crate::rng::Rng;
+use crate::security::Security;
 use crate::tenant::Tenant;
 use crate::world::{PGS, World};
 
@@ -22,9 +23,10 @@ impl World {
             self.bus.at(dice.between(start, end), Event::Fault(Fault::Scrub { deep: dice.chance(600) }));
         }
         let mut dice = Rng::new(seed).fork(8);
-        if dice.chance(150) {
+        // Its moves and clones are where access control and encryption are most likely to fail.
+        if dice.chance(if self.profile.security == Security::Off { 150 } else { 400 }) {
             let mut client = ClientHost::new(self.clients.len(), self.options.members, self.profile.clone());
-            client.tenant = Some(Tenant::new(dice, client.index, &self.options));
+            client.tenant = Some(Tenant::new(dice, client.index, &self.options, &self.profile));
             client.start(&mut self.bus);
             self.clients.push(client);
         }

@@ -11,6 +11,7 @@ mod caller;
 mod check;
 mod client;
 mod clones;
+mod encryption;
 mod engine;
 mod extras;
 mod faults;
@@ -34,6 +35,7 @@ mod rng;
 mod rot;
 mod scripts;
 mod scrub;
+mod security;
 #[cfg(test)]
 mod stories;
 mod tenant;

@@ -3,15 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cairn_meta_core::{Event as MetaEvent, Machine, query, version};
+use cairn_meta_core::{Event as MetaEvent, Machine, encryption, query, version};
 use cairn_meta_raft::{MemoryStore, Node as Raft, NodeConfig, NodeError, Output, Store, membership};
 use cairn_proto::meta::command::Payload;
-use cairn_proto::meta::{Command, DownEvidence, InitCluster, Parent, ReportDownRequest, SnapshotRef, snapshot_ref};
+use cairn_proto::meta::{
+    Command, DownEvidence, InitCluster, ListSnapshotsRequest, ListVolumesRequest, Parent, ReportDownRequest,
+    SecurityPolicy, SnapshotRef, snapshot_ref,
+};
 use cairn_types::map::ClusterMap;
-use cairn_types::{ClusterVersion, Epoch, OsdId, PoolId, SnapId};
+use cairn_types::{ClusterVersion, Epoch, OsdId, PoolId, SnapId, VolumeId};
 use prost::Message as _;
 
 use crate::bus::{Body, Bus, Event, MS, Nanos, Node, SECOND};
+use crate::encryption::key_ids;
 use crate::faults::Step;
 use crate::tenant;
 
@@ -24,6 +28,9 @@ enum Waiting {
     Ask { from: Node, session: u128, seq: u64 },
     Fence { from: Node, pool: PoolId, epoch: Epoch, ask: u64 },
 }
+
+/// The key id and the parent chain of each snapshot.
+pub(crate) type Lineage = BTreeMap<SnapId, (u64, Vec<Parent>)>;
 
 /// One simulated metadata member.
 pub(crate) struct MetaHost {
@@ -45,6 +52,8 @@ pub(crate) struct MetaHost {
     pub(crate) supported: ClusterVersion,
     /// The version that it gives a new cluster.
     pub(crate) initial_version: ClusterVersion,
+    /// The security policy that it gives a new cluster.
+    pub(crate) initial_security: Option<SecurityPolicy>,
 }
 
 impl MetaHost {
@@ -66,6 +75,7 @@ impl MetaHost {
             failing: None,
             supported: ClusterVersion::NEWEST,
             initial_version: ClusterVersion::FIRST,
+            initial_security: None,
         }
     }
 
@@ -99,8 +109,8 @@ impl MetaHost {
         self.raft.as_ref().filter(|raft| raft.leads_surely()).map(|raft| raft.machine().map())
     }
 
-    /// The parent chain of each snapshot in the map, as a client would query it.
-    pub(crate) fn lineage(&self) -> Option<BTreeMap<SnapId, Vec<Parent>>> {
+    /// That of the snapshots in the map, as a client would query it.
+    pub(crate) fn lineage(&self) -> Option<Lineage> {
         let raft = self.raft.as_ref().filter(|raft| raft.leads_surely())?;
         let (machine, state) = (raft.machine(), raft.state());
         let ids = machine.map().volumes.values().flat_map(|fence| fence.snapshots.keys().copied());
@@ -108,9 +118,29 @@ impl MetaHost {
             let by = SnapshotRef { by: Some(snapshot_ref::By::Id(id.0)) };
             let reply = query::snapshot(machine, state, &by).expect("the state can be read")?;
             // The tenant verifies its own snapshots, which are not in the history.
-            (!reply.snapshot?.name.starts_with(tenant::PREFIX)).then_some((id, reply.parents))
+            let snapshot = reply.snapshot.filter(|snapshot| !snapshot.name.starts_with(tenant::PREFIX))?;
+            Some((id, (snapshot.key_id, reply.parents)))
         };
         Some(ids.filter_map(of).collect())
+    }
+
+    /// A volume that lacks the envelope of a key that it or one of its snapshots needs, and that key.
+    pub(crate) fn missing_envelope(&self) -> Option<(VolumeId, u64)> {
+        let raft = self.raft.as_ref().filter(|raft| raft.leads_surely())?;
+        let (machine, state) = (raft.machine(), raft.state());
+        let volumes = query::volumes(machine, state, &ListVolumesRequest::default()).expect("the state can be read");
+        let snapshots = query::snapshots(state, &ListSnapshotsRequest::default()).expect("the state can be read");
+        let of_snapshots = snapshots.snapshots.into_iter().filter_map(|snapshot| {
+            let by = SnapshotRef { by: Some(snapshot_ref::By::Id(snapshot.id)) };
+            let reply = query::snapshot(machine, state, &by).expect("the state can be read")?;
+            Some((snapshot.data_id(), snapshot.key_id, reply.parents))
+        });
+        let of_volumes = volumes.volumes.into_iter().map(|volume| (volume.data_id(), volume.key_id, volume.parents));
+        of_volumes.chain(of_snapshots).find_map(|(data, own, parents)| {
+            let envelopes = encryption::volume_keys(state, data.0).expect("it has a record").envelopes;
+            let missing = key_ids(own, &parents).find(|id| envelopes.iter().all(|envelope| envelope.key_id != *id));
+            Some((data, missing?))
+        })
     }
 
     /// The newest map this member has applied, for checkers.
@@ -202,8 +232,8 @@ impl MetaHost {
         let (Some(()), Some(raft)) = (self.check(bus, ticked), &self.raft) else { return };
         if raft.leads_surely() && raft.machine().cluster().is_none() {
             let cluster_version = self.require_version(self.initial_version).to_wire();
-            let payload =
-                Payload::InitCluster(InitCluster { cluster: vec![7; 16].into(), min_protocol: 1, cluster_version });
+            let (cluster, security) = (vec![7; 16].into(), self.initial_security.clone());
+            let payload = Payload::InitCluster(InitCluster { cluster, min_protocol: 1, cluster_version, security });
             self.propose(bus, payload);
         }
         self.report_silent(bus);
@@ -340,7 +370,9 @@ impl MetaHost {
                         let pending = cairn_meta_core::fence_pending(map, pool, epoch);
                         // Only the condition on in-sync members is needed for safety. Three of four fences use it alone, so
                         // that runs cover replicas that must reject writes from a lagging primary.
-                        let holds = pending.holds() || (!epoch.0.is_multiple_of(4) && pending.pgs.is_empty());
+                        // The administrator's revocation also ends reads, and needs both.
+                        let is_weak = !epoch.0.is_multiple_of(4) && from != Node::Keeper;
+                        let holds = pending.holds() || (is_weak && pending.pgs.is_empty());
                         bus.send(self.node(), from, Body::FenceHolds { ask, holds });
                     }
                 }

@@ -14,7 +14,7 @@ use cairn_proto::meta::{
     self, ChangePgsRequest, CommandReply, Location, OsdReports, RegisterOsdRequest, ReportDownRequest,
     ReportOsdRequest, ReportPurgedRequest,
 };
-use cairn_types::io::ReplyBody;
+use cairn_types::io::{ClientOp, ReplyBody};
 use cairn_types::map::{ClusterMap, PgConfig};
 use cairn_types::peer::{EntryOp, LogEntry, PeerMessage, Room};
 use cairn_types::scrub::ScrubOutcome;
@@ -22,8 +22,11 @@ use cairn_types::{BLOCK_SIZE, Epoch, Feature, Incarnation, ObjectId, OsdId, PgId
 
 use crate::bus::{Body, Bus, Event, MS, Nanos, Node, SECOND};
 use crate::caller::Caller;
+use crate::check::Violation;
+use crate::check::access::Grants;
 use crate::check::flush::Synced;
 use crate::check::once::Logs;
+use crate::encryption;
 use crate::engine::Engine;
 use crate::faults::Trigger;
 use crate::medium::{Done, Image, Medium};
@@ -140,6 +143,9 @@ pub(crate) struct OsdHost {
     pub(crate) scrubbed: Vec<ScrubOutcome>,
     /// Blocks written by recovery or repair since the last check.
     pub(crate) landed: Vec<(ObjectId, u32)>,
+    grants: Grants,
+    /// The first violation of access control or encryption since the last check.
+    pub(crate) breach: Option<Violation>,
 }
 
 impl OsdHost {
@@ -185,6 +191,8 @@ impl OsdHost {
             moments: Vec::new(),
             scrubbed: Vec::new(),
             landed: Vec::new(),
+            grants: Grants::default(),
+            breach: None,
         }
     }
 
@@ -298,6 +306,7 @@ impl OsdHost {
         self.core = None;
         self.caller = None;
         self.conns.clear();
+        self.grants = Grants::default();
         self.acked = Epoch(0);
         bus.set_boot(self.node(), self.boot, false);
         bus.reset_connections(self.node());
@@ -489,7 +498,7 @@ impl OsdHost {
             Body::Dial { osd, link } if Some(osd) == self.identity.id => {
                 bus.send(self.node(), from, Body::Dialled { link })
             }
-            Body::Request { link, request } => {
+            Body::Request { link, client, request } => {
                 let conn = ConnId(match from {
                     Node::Client(index) => link << 16 | index as u64,
                     _ => 0,
@@ -500,7 +509,12 @@ impl OsdHost {
                     *sent = (*sent).max((request.epoch, request.pg));
                 }
                 if let Some(core) = &mut self.core {
-                    core.handle_client(now, conn, *request);
+                    if let ClientOp::Write { data, .. } = &request.op {
+                        let checked = encryption::check_ciphertext(core.map(), request.volume, data, "a request");
+                        self.breach = self.breach.take().or(checked.err());
+                    }
+                    self.grants.handle_request(conn, &client, &request);
+                    core.handle_request(now, conn, *request, &client);
                 }
             }
             Body::Map(map) => self.handle_map(bus, &map),
@@ -525,6 +539,7 @@ impl OsdHost {
                 engine.store().convert_log();
             }
             core.handle_map(now, Arc::clone(map));
+            self.grants.handle_map(core.map());
             let epoch = core.map().epoch;
             let id = self.identity.id;
             bus.say(|| {
@@ -620,6 +635,8 @@ impl OsdHost {
                 if self.orders_zeros(&transaction) && self.reported_room < Room::ForData {
                     bus.stats.sometimes("a full disk takes zeros");
                 }
+                let checked = encryption::check_transaction(self.core.as_ref().expect("alive").map(), &transaction);
+                self.breach = self.breach.take().or(checked.err());
                 self.logs.follow(&transaction);
                 self.persisting.insert(token.0, crate::check::flush::effects(&transaction));
                 self.landed.extend(crate::scrub::landed(&transaction));
@@ -646,7 +663,13 @@ impl OsdHost {
                     bus.stats.sometimes("writes acknowledged");
                     self.acked_write(reply.id);
                 }
-                bus.send(self.node(), client, Body::Reply { link, reply });
+                match self.grants.check_reply(conn, &reply) {
+                    Ok(verdict) if verdict.is_closed => {}
+                    Ok(verdict) => {
+                        bus.send(self.node(), client, Body::Reply { link, reply, is_denial: verdict.is_denial })
+                    }
+                    Err(violation) => self.breach = Some(violation),
+                }
             }
             Output::ProposePgs { token, changes } => {
                 bus.say(|| format!("{id} proposes {token:?} {changes:?}"));

@@ -5,6 +5,7 @@
 use crate::bus::{MS, Nanos, SECOND};
 use crate::client::BLOCKS;
 use crate::rng::Rng;
+use crate::security::Security;
 use crate::world::BLOCKS_PER_OBJECT;
 
 /// Later than a run ends.
@@ -42,6 +43,10 @@ pub(crate) struct Profile {
     pub(crate) blocks: u64,
     /// From then on clients only read.
     pub(crate) writes_until: Nanos,
+    /// Whether clients have principals.
+    pub(crate) security: Security,
+    /// Some volumes are encrypted.
+    pub(crate) encrypts: bool,
 }
 
 impl Profile {
@@ -66,6 +71,8 @@ impl Profile {
         let clones = later.chance(250);
         Self {
             clones,
+            security: Security::Off,
+            encrypts: false,
             blocks: if clones && later.chance(500) { BLOCKS - 20 } else { BLOCKS },
             lead_back_ms: if later.chance(250) { 1500 } else { LATE_MS },
             hot,

@@ -10,6 +10,7 @@ use crate::scripts;
 
 /// Events that must occur in some of many runs. If one never does, the random faults do not cover it. These are JSON keys.
 const SOMETIMES: &[&str] = &[
+    "TLS is enforced amid faults",
     "a clone grows",
     "a clone in use lets go of its parents",
     "a clone is deleted",
@@ -41,6 +42,7 @@ const SOMETIMES: &[&str] = &[
     "a read-only holder is refused a write",
     "a replica refuses a fenced entry",
     "a retired parent is cleared",
+    "a revoked client is refused",
     "a rollback is interrupted",
     "a scrub repairs",
     "a scrub that began amid faults ends",
@@ -52,6 +54,7 @@ const SOMETIMES: &[&str] = &[
     "a store fails",
     "a volume comes back from the trash",
     "a volume in use is limited",
+    "a volume in use is re-encrypted",
     "a volume in use is renamed and labelled",
     "a volume in use moves to another pool",
     "a volume is rolled back",

@@ -24,10 +24,14 @@ use cairn_types::SnapId;
 use cairn_types::map::ClusterMap;
 
 use crate::Options;
+use crate::profile::Profile;
 use crate::rng::Rng;
 
 /// Name prefix of the tenant's volumes and snapshots.
 pub(crate) const PREFIX: &str = "tenant";
+
+/// The tenant's principal, in runs that enforce TLS from the start.
+pub(crate) const PRINCIPAL: &str = "tenant:tenant";
 
 /// A result whose error is a message.
 type Outcome<T = ()> = Result<T, String>;
@@ -87,9 +91,10 @@ pub(crate) struct Tenant {
 }
 
 impl Tenant {
-    pub(crate) fn new(rng: Rng, client: usize, options: &Options) -> Self {
+    pub(crate) fn new(rng: Rng, client: usize, options: &Options, profile: &Profile) -> Self {
         let mailbox = Rc::default();
-        let boot = Box::pin(owner::Owner::new(Rc::clone(&mailbox), rng, client).live(options.size, options.min_size));
+        let boot =
+            Box::pin(owner::Owner::new(Rc::clone(&mailbox), rng, client, profile).live(options.size, options.min_size));
         Self { boot, mailbox, sleeps: false, awaited: 0, done: BTreeMap::new() }
     }
 

@@ -33,13 +33,13 @@ use crate::meta::MetaHost;
 use crate::osd::{Directory, DiskImage, OsdHost};
 use crate::plan::{self, ALONE, Plan, SHARED};
 use crate::profile::Profile;
-use crate::rebalance;
 use crate::rng::Rng;
+use crate::security::SecurityAdmin;
 use crate::upgrade::Upgrade;
-use crate::{Options, Report};
+use crate::{Options, Report, encryption, rebalance};
 
 /// Clients write imitations in the seeds that are multiples of this. No random number is drawn for it.
-const IMITATE_EVERY: u64 = 8;
+pub(crate) const IMITATE_EVERY: u64 = 8;
 const PULSE: Nanos = 200 * MS;
 /// Interval at which the checkers inspect an OSD's PG status.
 const CHECK_INTERVAL: Nanos = 2 * MS;
@@ -60,6 +60,7 @@ pub(crate) enum Setup {
     /// Of this snapshot of this volume.
     Clone(VolumeId, SnapId),
     Grown(VolumeId),
+    Security,
     Other,
 }
 
@@ -107,6 +108,7 @@ pub(crate) struct World {
     pub(crate) clones: Clones,
     pub(crate) states: States,
     pub(crate) upgrade: Option<Upgrade>,
+    pub(crate) security: SecurityAdmin,
     pub(crate) failure: Option<Violation>,
     pub(crate) healed: bool,
 }
@@ -156,6 +158,7 @@ impl World {
             clones: Clones::default(),
             states: States::default(),
             upgrade: None,
+            security: SecurityAdmin::default(),
             failure: None,
             healed: false,
             options,
@@ -167,6 +170,7 @@ impl World {
         let drawn = plan.is_none();
         if drawn {
             self.draw_upgrade(seed);
+            self.draw_security(seed);
         }
         self.begin();
         let start = plan::START;
@@ -381,6 +385,8 @@ impl World {
                 self.poll_groups();
                 self.poll_clones();
                 self.poll_upgrade();
+                self.poll_security();
+                self.check_envelopes();
                 self.update_lineage();
                 self.bus.after(PULSE, Event::Timer { at, boot, serial });
             }
@@ -392,6 +398,8 @@ impl World {
         for (moment, pg, joiner) in std::mem::take(&mut self.osds[index].moments) {
             self.fire_triggers(moment, pg, index, joiner);
         }
+        let breach = self.osds[index].breach.take();
+        self.demand(breach.map_or(Ok(()), Err));
         let acks = std::mem::take(&mut self.osds[index].acks);
         if !acks.is_empty() {
             let lost = self.lost.iter().map(|(id, synced)| (*id, synced));
@@ -450,6 +458,9 @@ impl World {
     fn check_client(&mut self, index: usize) {
         if self.volumes.len() == VOLUMES {
             self.clients[index].serve_tenant(&mut self.bus, &mut self.history, &self.directory, self.healed);
+        }
+        if let Some(breach) = self.clients[index].breach.take() {
+            self.fail(Check::Access, |_| format!("client {index}: {breach}"));
         }
         if let Some(failure) = self.clients[index].failure.take() {
             self.fail(Check::Client, |_| format!("client {index}: {failure}"));
@@ -544,6 +555,7 @@ impl World {
         let (session, seq, reply) = match body {
             Body::Answer { session, seq, reply } => (session, seq, reply),
             Body::NotTaken => return self.keeper.switch_member(),
+            Body::FenceHolds { holds: true, .. } => return self.handle_revocation_fence(),
             _ => return,
         };
         match (self.keeper.answered(session, seq), reply.result) {
@@ -556,7 +568,9 @@ impl World {
                         size: blocks * u64::from(BLOCK_SIZE),
                         ..Default::default()
                     };
-                    self.keeper.call(&mut self.bus, Payload::CreateVolume(request), Setup::Volume(index));
+                    let key_id =
+                        if self.profile.encrypts && self.bus.rng.chance(700) { 1 + 10 * index as u64 } else { 0 };
+                    self.keeper.call(&mut self.bus, encryption::creation(request, key_id, 0..0), Setup::Volume(index));
                 }
             }
             (Some(Setup::Volume(index)), Some(Answer::CreateVolume(reply))) => {
@@ -581,6 +595,7 @@ impl World {
                 let short_lived = self.profile.missed_maps > 0 && self.bus.rng.chance(500);
                 self.groups.taken(reply.group, short_lived);
             }
+            (Some(Setup::Security), answer) => self.handle_security_answer(answer),
             (Some(Setup::Group), _) => self.groups.taken(None, false),
             (Some(Setup::Clone(parent, snapshot)), answer) => self.cloned(parent, snapshot, answer),
             (Some(Setup::Grown(volume)), Some(Answer::ResizeVolume(reply))) => {

@@ -31,6 +31,7 @@ impl Driver {
         health: Option<SocketAddr>,
     ) -> Self {
         let config = Config {
+            node_credentials: None,
             endpoint: dir.join("csi/csi.sock"),
             node: "node-1".into(),
             meta,

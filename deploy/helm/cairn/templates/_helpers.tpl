@@ -39,12 +39,11 @@ imagePullSecrets:
   value: "{{ include "cairn.members" . }},cairn-meta-clients:7400"
 {{- end }}
 
-{{/* For a pod whose daemons need their node's zone and rack, which they read from /place. */}}
+{{/* The init containers of a pod whose daemons read their node's zone and rack from /place: (dict "root" $ "role" ROLE). */}}
 {{- define "cairn.located" -}}
-serviceAccountName: cairn-locate
 initContainers:
   - name: locate
-    {{- include "cairn.image" . | nindent 4 }}
+    {{- include "cairn.image" .root | nindent 4 }}
     args: [locate, "$(NODE_NAME)", --into=/place, --wait]
     env:
       - name: NODE_NAME
@@ -53,6 +52,7 @@ initContainers:
       {{- include "cairn.unprivileged" . | nindent 6 }}
     volumeMounts:
       - {name: place, mountPath: /place}
+  {{- include "cairn.enrol" . | nindent 2 }}
 {{- end }}
 
 {{/* Security context of a container that needs no access to the host. */}}
@@ -67,6 +67,7 @@ seccompProfile: {type: RuntimeDefault}
 {{- define "cairn.jobRest" -}}
 env:
   {{- include "cairn.env" . | nindent 2 }}
+  - {name: CAIRN_CREDENTIALS, value: /dev/shm/credentials}
 securityContext:
   {{- include "cairn.unprivileged" . | nindent 2 }}
 resources:
@@ -148,11 +149,15 @@ livenessProbe:
     - --metrics=127.0.0.1:7490
     {{- if .hasKeys }}
     - --key-file=/etc/cairn/keys
+    {{- end }}
   volumeMounts:
+    {{- include "cairn.credentialsMounts" dict | nindent 4 }}
+    {{- if .hasKeys }}
     - {name: keys, mountPath: /etc/cairn/keys, readOnly: true}
     {{- end }}
   env:
     {{- include "cairn.env" . | nindent 4 }}
+    {{- include "cairn.credentialsEnv" dict | nindent 4 }}
   {{- include "cairn.csiProbes" . | nindent 2 }}
   securityContext:
     {{- include "cairn.unprivileged" . | nindent 4 }}
@@ -174,7 +179,7 @@ resources:
   requests: {cpu: 10m, memory: 32Mi}
 {{- end }}
 
-{{/* The pod of a CSI controller: (dict "root" $ "account" NAME "part" PART). Containers follow. */}}
+{{/* The pod of a CSI controller: (dict "root" $ "account" NAME "part" PART). More volumes may follow. */}}
 {{- define "cairn.controllerPod" -}}
 {{- include "cairn.pod" .root }}
 serviceAccountName: {{ .account }}
@@ -195,6 +200,10 @@ topologySpreadConstraints:
     labelSelector:
       matchLabels:
         {{- include "cairn.selector" (dict "part" .part) | nindent 8 }}
+initContainers:
+  {{- include "cairn.enrol" (dict "root" .root) | nindent 2 }}
+volumes:
+  {{- include "cairn.credentialsVolumes" dict | nindent 2 }}
 {{- end }}
 
 {{/* The fields of the StorageClass that Kubernetes does not let change. See replace-classes.yaml. */}}

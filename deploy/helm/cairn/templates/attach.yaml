@@ -1,3 +1,4 @@
+{{- $credentials := dict "root" $ "role" "node" -}}
 # Exports volumes as block devices on every node. The keeper holds the devices' descriptors, so a restart of the attach
 # daemon only pauses I/O. In both DaemonSets a new pod starts beside the old one and takes over.
 apiVersion: apps/v1
@@ -72,7 +73,8 @@ spec:
         app.kubernetes.io/component: attach
     spec:
       {{- include "cairn.pod" . | nindent 6 }}
-      {{- include "cairn.located" $ | nindent 6 }}
+      serviceAccountName: cairn-attach
+      {{- include "cairn.located" $credentials | nindent 6 }}
       priorityClassName: {{ .Values.priorityClasses.node }}
       tolerations:
         - operator: Exists
@@ -104,6 +106,7 @@ spec:
             - {name: CAIRN_KEY_FILE, value: /etc/cairn/keys}
             {{- end }}
             {{- include "cairn.env" . | nindent 12 }}
+            {{- include "cairn.credentialsEnv" $credentials | nindent 12 }}
           # Ready once it serves this node's volumes and can make block devices; the pod's events say why it is not. The
           # status socket is in the container's own filesystem, so the old pod cannot answer for the new one.
           startupProbe:
@@ -117,6 +120,7 @@ spec:
           resources:
             requests: {cpu: 100m, memory: 128Mi}
           volumeMounts:
+            {{- include "cairn.credentialsMounts" $credentials | nindent 12 }}
             - {name: place, mountPath: /place, readOnly: true}
             # The host's /dev: loop devices that are created later appear only there.
             - {name: dev, mountPath: /dev}
@@ -131,6 +135,7 @@ spec:
         {{- if include "cairn.keySecret" . }}
         {{- include "cairn.keyVolume" . | nindent 8 }}
         {{- end }}
+        {{- include "cairn.credentialsVolumes" $credentials | nindent 8 }}
         - {name: place, emptyDir: {}}
         - name: dev
           hostPath: {path: /dev, type: Directory}

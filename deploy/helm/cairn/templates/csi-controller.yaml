@@ -21,7 +21,6 @@ spec:
       {{- $context := . }}
       {{- if include "cairn.keySecret" . }}
       {{- $context = dict "Values" .Values "Release" .Release "Chart" .Chart "hasKeys" true }}
-      volumes:
         {{- include "cairn.keyVolume" . | nindent 8 }}
       {{- end }}
       containers:

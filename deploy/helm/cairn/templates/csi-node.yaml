@@ -1,6 +1,8 @@
 {{- $registrar := include "cairn.sidecarEnabled" (dict "root" $ "name" "registrar") }}
 {{- $livenessProbe := include "cairn.sidecarEnabled" (dict "root" $ "name" "livenessProbe") }}
 {{- $keys := include "cairn.keySecret" . }}
+{{- /* It shares its principal and its directory with the node's attach daemon. */}}
+{{- $credentials := dict "root" $ "role" "node" }}
 # The CSI node plugin formats and mounts volumes. It holds no devices, and can be restarted at any time.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -22,15 +24,15 @@ spec:
         app.kubernetes.io/component: csi-node
     spec:
       {{- include "cairn.pod" . | nindent 6 }}
-      {{- if $keys }}
-      # The account has no rights. Its token is for the login to Vault.
+      # The account may only read two of Cairn's ConfigMaps. Its token is also for the login to Vault.
       serviceAccountName: cairn-csi-node
-      {{- else }}
-      automountServiceAccountToken: false
-      {{- end }}
+      # The API server copies each of these fields into the other. A rollback to a chart without the account must remove both.
+      serviceAccount: cairn-csi-node
       priorityClassName: {{ .Values.priorityClasses.node }}
       tolerations:
         - operator: Exists
+      initContainers:
+        {{- include "cairn.enrol" $credentials | nindent 8 }}
       containers:
         - name: csi
           {{- include "cairn.image" . | nindent 10 }}
@@ -56,12 +58,14 @@ spec:
             - name: CAIRN_TRIM_INTERVAL
               value: {{ ternary .Values.csi.trimInterval "24h" (hasKey .Values.csi "trimInterval") | quote }}
             {{- include "cairn.env" . | nindent 12 }}
+            {{- include "cairn.credentialsEnv" $credentials | nindent 12 }}
           {{- include "cairn.csiProbes" . | nindent 10 }}
           # It mounts filesystems where the kubelet and the pods see them.
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
           volumeMounts:
+            {{- include "cairn.credentialsMounts" $credentials | nindent 12 }}
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
@@ -93,6 +97,7 @@ spec:
             - {name: plugin, mountPath: /csi}
         {{- end }}
       volumes:
+        {{- include "cairn.credentialsVolumes" $credentials | nindent 8 }}
         {{- if $keys }}
         {{- include "cairn.keyVolume" . | nindent 8 }}
         {{- end }}
@@ -110,13 +115,3 @@ spec:
           hostPath: {path: /dev, type: Directory}
         - name: run
           hostPath: {path: /run/cairn, type: DirectoryOrCreate}
-{{- if $keys }}
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: cairn-csi-node
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "cairn.labels" . | nindent 4 }}
-{{- end }}

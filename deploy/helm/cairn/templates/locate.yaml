@@ -1,12 +1,4 @@
 # OSDs and attach daemons read their node's zone and rack from its labels, once, before they start.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: cairn-locate
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "cairn.labels" . | nindent 4 }}
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -16,4 +8,5 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get]}
 ---
-{{ include "cairn.binding" (dict "root" $ "name" "cairn-locate" "account" "cairn-locate") }}
+{{ include "cairn.binding" (dict "root" $ "name" "cairn-locate" "account" "cairn-osd") }}
+  - {kind: ServiceAccount, name: cairn-attach, namespace: {{ .Release.Namespace }}}

@@ -38,7 +38,9 @@ spec:
         app.kubernetes.io/component: meta
     spec:
       {{- include "cairn.pod" . | nindent 6 }}
-      automountServiceAccountToken: false
+      serviceAccountName: cairn-meta
+      # The API server copies each of these fields into the other. A rollback to a chart without the account must remove both.
+      serviceAccount: cairn-meta
       priorityClassName: {{ .Values.priorityClasses.cluster }}
       {{- if not .Values.meta.storageClassName }}
       securityContext:
@@ -66,6 +68,19 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "cairn.selector" (dict "part" "meta") | nindent 14 }}
+      initContainers:
+        # Creates or reads the storage CA, and signs this member's certificates with it.
+        - name: enrol
+          {{- include "cairn.image" . | nindent 10 }}
+          args: [pod-identity, member, --dir=/data/$(POD_NAME)]
+          env:
+            {{- include "cairn.memberEnv" . | nindent 12 }}
+          securityContext:
+            {{- include "cairn.unprivileged" . | nindent 12 }}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: data, mountPath: /data}
       containers:
         - name: meta
           {{- include "cairn.image" . | nindent 10 }}
@@ -77,11 +92,14 @@ spec:
             - --listen=0.0.0.0:7400
             - --advertise=$(POD_NAME).cairn-meta:7400
             - --peers={{ include "cairn.members" . }}
+            - --credentials=$(CAIRN_POD_CREDENTIALS)/meta
+            # For a cluster whose security is not enforced. No value tells that: an upgraded cluster keeps its mode.
             - --insecure-listen
             - --metrics=127.0.0.1:7490
           env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- include "cairn.memberEnv" . | nindent 12 }}
+            # For the probe and for `kubectl exec`.
+            - {name: CAIRN_CREDENTIALS, value: $(CAIRN_POD_CREDENTIALS)/admin}
             {{- include "cairn.env" . | nindent 12 }}
           ports:
             - {name: meta, containerPort: 7400}

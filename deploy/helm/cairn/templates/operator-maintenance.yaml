@@ -9,18 +9,25 @@ metadata:
     cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
 spec:
   {{- include "cairn.pod" . | nindent 2 }}
+  serviceAccountName: cairn-guard
   automountServiceAccountToken: false
   priorityClassName: {{ .Values.priorityClasses.node }}
   securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
   # Not NoSchedule: Karpenter does not evict a pod that tolerates its taint.
   tolerations:
     - {operator: Exists, effect: NoExecute}
+  volumes:
+    {{- include "cairn.credentialsVolumes" dict | nindent 4 }}
+  # No init container waits for a certificate: a pending pod is evicted without regard to its budget.
   containers:
     - name: guard
       {{- include "cairn.image" . | nindent 6 }}
       args: [osd-guard, --meta=$(CAIRN_META), "--health=0.0.0.0:9808"]
       env:
         {{- include "cairn.env" . | nindent 8 }}
+        {{- include "cairn.credentialsEnv" dict | nindent 8 }}
+      volumeMounts:
+        {{- include "cairn.credentialsMounts" dict | nindent 8 }}
       readinessProbe:
         httpGet: {path: /readyz, port: 9808}
         periodSeconds: 3

@@ -40,6 +40,9 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "cairn.selector" (dict "part" "operator") | nindent 14 }}
+      volumes:
+        {{- include "cairn.credentialsVolumes" dict | nindent 8 }}
+      # No init container waits for a certificate: the metadata members cannot start before the operator.
       containers:
         - name: operator
           {{- include "cairn.image" . | nindent 10 }}
@@ -56,6 +59,9 @@ spec:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             {{- include "cairn.env" . | nindent 12 }}
+            {{- include "cairn.credentialsEnv" dict | nindent 12 }}
+          volumeMounts:
+            {{- include "cairn.credentialsMounts" dict | nindent 12 }}
           ports:
             - {name: healthz, containerPort: 9808}
           readinessProbe:

@@ -1,3 +1,4 @@
+{{- $credentials := dict "root" $ "role" "osd" }}
 {{- range $set := .Values.osds }}
 {{- $part := printf "osd-%s" $set.name }}
 {{- /* One container for each disk. A file is named after its entry, so that another entry's count does not rename it. */}}
@@ -39,7 +40,8 @@ spec:
         app.kubernetes.io/component: {{ $part }}
     spec:
       {{- include "cairn.pod" $ | nindent 6 }}
-      {{- include "cairn.located" $ | nindent 6 }}
+      serviceAccountName: cairn-osd
+      {{- include "cairn.located" $credentials | nindent 6 }}
       priorityClassName: {{ $.Values.priorityClasses.node }}
       securityContext:
         {{- include "cairn.hostPathAccess" $ | nindent 8 }}
@@ -70,6 +72,7 @@ spec:
             - --host=$(NODE_NAME)
             - --zone=@/place/zone
             - --rack=@/place/rack
+            # For a cluster whose security is not enforced.
             - --insecure-listen
             - --metrics=127.0.0.1:{{ add 7490 $i }}
           env:
@@ -81,6 +84,7 @@ spec:
             - name: CAIRN_OSD_ADDRESS
               value: tcp:[$(POD_IP)]:{{ add 7410 $i }}
             {{- include "cairn.env" $ | nindent 12 }}
+            {{- include "cairn.credentialsEnv" $credentials | nindent 12 }}
           ports:
             - {name: osd-{{ $i }}, containerPort: {{ add 7410 $i }}}
           startupProbe:
@@ -109,6 +113,7 @@ spec:
             {{- toYaml . | nindent 12 }}
           {{- end }}
           volumeMounts:
+            {{- include "cairn.credentialsMounts" $credentials | nindent 12 }}
             - {name: place, mountPath: /place, readOnly: true}
             # The files, and the record of which disk belongs to which container.
             - {name: data, mountPath: /data}
@@ -117,6 +122,7 @@ spec:
             {{- end }}
         {{- end }}
       volumes:
+        {{- include "cairn.credentialsVolumes" $credentials | nindent 8 }}
         - {name: place, emptyDir: {}}
         - name: data
           hostPath: {path: {{ $.Values.dataDir }}/osd, type: DirectoryOrCreate}

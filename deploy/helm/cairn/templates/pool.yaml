@@ -92,8 +92,10 @@ template:
     volumes:
       - name: files
         configMap: {name: cairn-pool}
+      {{- include "cairn.credentialsVolumes" dict | nindent 6 }}
     # Before there is a pool, so that no cluster without the mark has data.
     initContainers:
+      {{- include "cairn.enrol" (dict "root" $ "confirm" true) | nindent 6 }}
       - name: begun
         {{- include "cairn.image" . | nindent 8 }}
         args: [status, --wait]

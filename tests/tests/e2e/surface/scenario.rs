@@ -28,6 +28,9 @@ const NOT_RUN: &[(&str, &str)] = &[
         "meta promote",
         "it needs a running learner; `meta add`, `remove`, `replace` and `update` print with the same code",
     ),
+    ("security enable", "it needs a cluster whose security is off"),
+    ("security enrol", "it needs a second host"),
+    ("security replace-ca", "it needs a cluster that has lost its CA key"),
 ];
 
 /// Flags that change the form of a command's output. They are part of its name in the list.
@@ -134,6 +137,26 @@ const ADMINISTRATION: &str = "
     meta backup metadata.backup
     status";
 
+/// The rotation comes before other credentials are issued, because it would wait for them.
+const SECURITY: &str = "
+    security enforce
+    security set --certificate-lifetime 20d
+    security rotate-ca
+    security renew
+    tenant create team --pool other --quota 1Gi --max-volumes 10
+    tenant set team --quota 2Gi
+    tenant assign secret team
+    volume ls
+    volume info secret
+    tenant ls
+    security issue tenant:team --out team-credentials
+    tenant assign secret --none
+    tenant rm team
+    security revoke tenant:team
+    security status
+    security reinstate tenant:team
+    security audit";
+
 /// Commands that are run for their exit codes, on a cluster that has a health warning.
 const EXIT_CODES: &str = "
     status
@@ -147,6 +170,7 @@ const EXIT_CODES: &str = "
     volume info missing
     volume rm missing
     snapshot info missing
+    volume ls --credentials missing
     explain volume data
     explain volume missing
     get pod missing
@@ -271,6 +295,7 @@ impl<'a> Scenario<'a> {
         let gc = gc?;
         ensure!(gc.status.success(), "`cairn gc` failed: {}", String::from_utf8_lossy(&gc.stderr));
         self.record("gc --dry-run", &gc);
+        self.run(SECURITY)?;
 
         for step in lines(EXIT_CODES) {
             self.record_exit(step, &output(&mut self.command(step))?)?;

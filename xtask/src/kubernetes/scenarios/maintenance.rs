@@ -52,7 +52,8 @@ pub(super) fn members(k: &Kube) -> Result<()> {
         Ok(k.items("pods,pdb -n cairn")?.is_empty().then_some(()))
     })?;
     // As after the namespace was deleted: only the directories tell that there is a cluster, and where.
-    k.kubectl("delete configmap cairn-meta-nodes cairn-cluster -n cairn")?;
+    k.kubectl("delete configmap cairn-meta-nodes cairn-cluster cairn-roots -n cairn")?;
+    k.kubectl("delete secret cairn-ca -n cairn")?;
     let began = Instant::now();
     k.install(&[])?;
     k.kubectl("scale statefulset writer --replicas=1")?;

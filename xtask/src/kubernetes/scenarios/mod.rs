@@ -5,6 +5,7 @@ mod encryption;
 mod maintenance;
 mod platform;
 mod recovery;
+mod security;
 mod smoke;
 mod upgrade;
 
@@ -35,4 +36,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "restarts", nodes: 1, installed: true, run: chart::restarts },
     Scenario { name: "chart-changes", nodes: 1, installed: false, run: chart::changes },
     Scenario { name: "encryption", nodes: 1, installed: false, run: encryption::encryption },
+    Scenario { name: "security", nodes: 3, installed: true, run: security::security },
+    Scenario { name: "reinstall", nodes: 1, installed: true, run: security::reinstall },
 ];

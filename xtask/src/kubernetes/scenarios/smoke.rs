@@ -24,6 +24,8 @@ pub(super) fn smoke(k: &Kube) -> Result<()> {
         ensure!(daemons.iter().all(|daemon| daemon["state"] == "current"), "{status}");
         Ok(Some(()))
     })?;
+    let security = k.cairn_json("security status")?;
+    ensure!(security["mode"] == "enforced", "the chart is not secure as installed: {security}");
     let deleted = Instant::now();
     k.kubectl("delete pods --all --wait=false")?;
     for writer in &writers {

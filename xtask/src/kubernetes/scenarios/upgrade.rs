@@ -10,7 +10,8 @@ use crate::kubernetes::{Kube, Writer};
 const PAUSE_TARGET: Duration = Duration::from_secs(5);
 const TIMEOUT_SECONDS: u64 = 180;
 
-/// From 0.1.0, finalized, and on to another image with changes to fields that Kubernetes keeps immutable.
+/// From 0.1.0, finalized, and on to another image with changes to fields that Kubernetes keeps immutable. Then security is
+/// enabled and enforced.
 pub(super) fn upgrade(k: &Kube) -> Result<()> {
     k.install_first_release(&[])?;
     let writers = std::thread::scope(|scope| {
@@ -51,6 +52,7 @@ pub(super) fn upgrade(k: &Kube) -> Result<()> {
         k.kubectl_args(&["delete", "pods", "-n", "cairn", "-l", "app.kubernetes.io/component in (keeper,attach)"])?;
         wait_for_image(k, "later", |_| true)
     })?;
+    under_load(k, &writers, "migration to enforced security", || super::security::migrate(k))?;
     writers.iter().try_for_each(|writer| writer.verify().map(drop))?;
     against_target("longest pause in the upgrade from 0.1.0", first, PAUSE_TARGET)?;
     against_target("longest pause in the second upgrade", second, PAUSE_TARGET)
@@ -74,7 +76,12 @@ pub(super) fn rollback(k: &Kube) -> Result<()> {
 }
 
 /// Returns the longest pause of any writer. None may see an error or be restarted.
-fn under_load(k: &Kube, writers: &[Writer<'_>], what: &str, action: impl FnOnce() -> Result<()>) -> Result<Duration> {
+pub(super) fn under_load(
+    k: &Kube,
+    writers: &[Writer<'_>],
+    what: &str,
+    action: impl FnOnce() -> Result<()>,
+) -> Result<Duration> {
     let identity = |writer: &Writer<'_>| -> Result<_> {
         Ok(k.get(&format!("pod {}", writer.pod()))?["status"]["containerStatuses"][0]["containerID"].clone())
     };

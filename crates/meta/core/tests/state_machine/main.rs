@@ -10,5 +10,6 @@ mod moving;
 mod moving_model;
 mod retention;
 mod scrubs;
+mod security;
 mod stories;
 mod versions;

@@ -492,6 +492,7 @@ fn sessions_are_bounded_and_the_forgotten_are_told() {
     let mut run = |index: u64, session: u64, seq: u64, acked_through: u64| {
         let payload = match index {
             0 => Payload::InitCluster(cairn_proto::meta::InitCluster {
+                security: None,
                 cluster: Bytes::from_static(b"0123456789abcdef"),
                 min_protocol: 1,
                 cluster_version: 0,
@@ -532,6 +533,7 @@ fn what_came_too_early_is_not_remembered() {
     let early = Payload::KvPut(put(b"k", b"v", 0));
     assert!(matches!(run(1, b"0123456789abcdef", early.clone()), Answer::Error(_)));
     let init = cairn_proto::meta::InitCluster {
+        security: None,
         cluster: Bytes::from_static(b"0123456789abcdef"),
         min_protocol: 1,
         cluster_version: 0,

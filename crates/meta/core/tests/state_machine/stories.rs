@@ -456,6 +456,7 @@ fn payload(cluster: &Cluster, line: &Line<'_>) -> Option<Payload> {
     let name = line.word(1);
     Some(match line.word(0) {
         "init" => Payload::InitCluster(InitCluster {
+            security: None,
             cluster: bytes("another cluster!"),
             min_protocol: 1,
             cluster_version: 0,

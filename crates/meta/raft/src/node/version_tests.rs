@@ -60,7 +60,7 @@ fn cluster(third: ClusterVersion) -> Vec<Node<MemoryStore>> {
     while !nodes[0].leads_surely() {
         beat(&mut nodes, &[1, 2, 3]).unwrap();
     }
-    let init = InitCluster { cluster: vec![7; 16].into(), min_protocol: 1, cluster_version: 0 };
+    let init = InitCluster { security: None, cluster: vec![7; 16].into(), min_protocol: 1, cluster_version: 0 };
     nodes[0].propose(1, command(Payload::InitCluster(init))).unwrap();
     beat(&mut nodes, &[1, 2, 3]).unwrap();
     nodes

@@ -358,8 +358,12 @@ impl Client {
 }
 
 fn init() -> Command {
-    let payload =
-        Payload::InitCluster(InitCluster { cluster: vec![7; 16].into(), min_protocol: 1, cluster_version: 0 });
+    let payload = Payload::InitCluster(InitCluster {
+        security: None,
+        cluster: vec![7; 16].into(),
+        min_protocol: 1,
+        cluster_version: 0,
+    });
     Command { version: 1, now_s: 1, payload: Some(payload), ..Command::default() }
 }
 

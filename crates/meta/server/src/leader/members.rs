@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 use super::{Leader, command};
 use crate::gateway::CallError;
 use crate::membership::{Step, View};
+use crate::services::Origin;
 
 /// How long a new leader needs to hear from all members, and how often it rechecks meanwhile.
 const SETTLING: Duration = Duration::from_secs(1);
@@ -44,6 +45,31 @@ impl Leader {
             async move { leader.change_member(request).await.map(|r| r.into_inner()) }
         };
         self.ask(here, there).await
+    }
+
+    /// The same for a client, with an entry in the audit log.
+    pub(crate) async fn change_member_for(
+        &self,
+        origin: &Origin,
+        request: ChangeMemberRequest,
+    ) -> Result<ChangeMemberReply, tonic::Status> {
+        let audited = request.change.as_ref().filter(|_| !request.dry_run).and_then(|change| match change {
+            Change::Add(add) => Some(("add-member", add.address.clone())),
+            Change::Remove(id) => Some(("remove-member", id.to_string())),
+            Change::Update(update) => Some(("update-member", format!("{} at {}", update.id, update.address))),
+            Change::Promote(_) => None,
+        });
+        // A member that is removed cannot store the event afterwards. If the removal fails, a second event says so.
+        let is_own_removal = request.change == Some(Change::Remove(self.me));
+        if let Some((action, target)) = audited.as_ref().filter(|_| is_own_removal) {
+            origin.audit(&self.gateway, action, target, &Ok(())).await;
+        }
+        let result = self.change_member(request).await.map_err(crate::services::errors::status);
+        // A joining member repeats a refused request until it is admitted.
+        if let Some((action, target)) = audited.filter(|_| result.is_ok() != is_own_removal) {
+            origin.audit(&self.gateway, action, &target, &result).await;
+        }
+        result
     }
 
     /// Executes a membership change. `None`: this member is not the leader.

@@ -22,8 +22,8 @@ use cairn_proto::meta::{AddMember, ChangeMemberReply, ChangeMemberRequest, Mutat
 use futures::Stream;
 use tonic::{Request, Response, Status};
 
-use super::Headers;
-use super::errors::{etcd_status, status};
+use super::errors::etcd_status;
+use super::{Headers, Origin};
 use crate::gateway::Gateway;
 use crate::leader::Leader;
 use crate::peers::Peers;
@@ -46,12 +46,16 @@ impl ClusterService {
 }
 
 impl ClusterService {
-    async fn change(&self, change: Change) -> Result<(Option<ResponseHeader>, ChangeMemberReply), Status> {
+    async fn change(
+        &self,
+        origin: Origin,
+        change: Change,
+    ) -> Result<(Option<ResponseHeader>, ChangeMemberReply), Status> {
         let session = uuid::Uuid::new_v4().as_bytes().to_vec().into();
         let mutation = Some(Mutation { session, seq: 1, ..Mutation::default() });
         let request = ChangeMemberRequest { mutation, dry_run: false, change: Some(change) };
         // Use Cairn's messages: etcd has no equivalent for most of these refusals.
-        let reply = self.leader.change_member(request).await.map_err(status)?;
+        let reply = self.leader.change_member_for(&origin, request).await?;
         Ok((self.headers.at(self.revision().await?), reply))
     }
 }
@@ -89,6 +93,7 @@ impl Cluster for ClusterService {
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
+        let origin = Origin::of(&request);
         let request = request.into_inner();
         // Every member starts as a learner. One that was requested as a voter is promoted once it has caught up.
         let add = AddMember {
@@ -96,7 +101,7 @@ impl Cluster for ClusterService {
             stay_learner: request.is_learner,
             ..AddMember::default()
         };
-        let (header, reply) = self.change(Change::Add(add)).await?;
+        let (header, reply) = self.change(origin, Change::Add(add)).await?;
         let member = reply.member.as_ref().map(to_etcd_member);
         Ok(Response::new(MemberAddResponse { header, member, members: listed(&reply) }))
     }
@@ -105,7 +110,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let (header, reply) = self.change(Change::Remove(request.into_inner().id)).await?;
+        let origin = Origin::of(&request);
+        let (header, reply) = self.change(origin, Change::Remove(request.into_inner().id)).await?;
         Ok(Response::new(MemberRemoveResponse { header, members: listed(&reply) }))
     }
 
@@ -113,9 +119,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
+        let origin = Origin::of(&request);
         let request = request.into_inner();
         let update = UpdateMember { id: request.id, address: address_of(&request.peer_ur_ls)? };
-        let (header, reply) = self.change(Change::Update(update)).await?;
+        let (header, reply) = self.change(origin, Change::Update(update)).await?;
         Ok(Response::new(MemberUpdateResponse { header, members: listed(&reply) }))
     }
 
@@ -123,8 +130,9 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
+        let origin = Origin::of(&request);
         let promote = PromoteMember { id: request.into_inner().id, instead_of: 0 };
-        let (header, reply) = self.change(Change::Promote(promote)).await?;
+        let (header, reply) = self.change(origin, Change::Promote(promote)).await?;
         Ok(Response::new(MemberPromoteResponse { header, members: listed(&reply) }))
     }
 }

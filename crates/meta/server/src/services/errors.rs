@@ -79,6 +79,7 @@ fn code_of(code: ErrorCode) -> Code {
         | ErrorCode::TooFewDomains
         | ErrorCode::Conflict => Code::FailedPrecondition,
         ErrorCode::NoSpace | ErrorCode::TooManyReplies | ErrorCode::QuotaExceeded => Code::ResourceExhausted,
+        ErrorCode::PermissionDenied => Code::PermissionDenied,
         ErrorCode::OutOfRange => Code::OutOfRange,
         ErrorCode::NotInitialised => Code::Unavailable,
         ErrorCode::SessionExpired | ErrorCode::AlreadyAcked => Code::Aborted,

@@ -1,5 +1,6 @@
 //! The `Extensions` gRPC service: the calls that came after release 0.1.0.
 
+use cairn_meta_core::access::{data_owner, not_owned};
 use cairn_meta_core::encryption;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
@@ -10,22 +11,24 @@ use cairn_proto::meta::{
     GrowOsdReply, GrowOsdRequest, ListVolumeKeysReply, ListVolumeKeysRequest, RekeyVolumeRequest, ReportFreezeReply,
     ReportFreezeRequest, RewrapVolumeKeysReply, RewrapVolumeKeysRequest, SetSectorSizeRequest, VolumeKeys,
 };
+use cairn_types::VolumeId;
 use tonic::{Request, Response, Status};
 
+use super::Origin;
 use super::errors::status;
 use super::kv::unexpected_reply;
 use super::meta::MetaService;
-use super::request_id;
+use crate::access;
 
 type Reply<T> = Result<Response<T>, Status>;
 
 /// Proposes a request as the command `$kind`, and expects the reply `$answer`.
 macro_rules! mutate {
     ($service:expr, $request:expr, $kind:ident, $answer:ident) => {{
-        let id = request_id(&$request);
+        let origin = Origin::of(&$request);
         let mut request = $request.into_inner();
         let mutation = request.mutation.take();
-        match $service.carry_out(stringify!($kind), Payload::$kind(request), mutation, id).await? {
+        match $service.carry_out(stringify!($kind), Payload::$kind(request), mutation, origin).await? {
             Answer::$answer(reply) => reply,
             _ => return Err(unexpected_reply()),
         }
@@ -39,7 +42,7 @@ impl Extensions for MetaService {
     }
 
     async fn set_sector_size(&self, request: Request<SetSectorSizeRequest>) -> Reply<ChangeVolumeReply> {
-        self.preempt_background_work(request.get_ref().volume.as_ref()).await?;
+        self.preempt_background_work(&request, request.get_ref().volume.as_ref()).await?;
         Ok(Response::new(mutate!(self, request, SetSectorSize, ChangeVolume)))
     }
 
@@ -67,14 +70,23 @@ impl Extensions for MetaService {
     }
 
     async fn get_volume_keys(&self, request: Request<GetVolumeKeysRequest>) -> Reply<VolumeKeys> {
-        let data = request.into_inner().data;
-        let found = self.gateway.query(move |_, state| encryption::volume_keys(state, data));
+        let (tenant, data) = (access::tenant(&request), request.get_ref().data);
+        let found = self.gateway.query(move |_, state| match tenant {
+            Some(tenant) if data_owner(state, VolumeId(data))? != tenant => Err(not_owned(&tenant, "volume").into()),
+            _ => encryption::volume_keys(state, data),
+        });
         found.await.map(Response::new).map_err(status)
     }
 
     async fn list_volume_keys(&self, request: Request<ListVolumeKeysRequest>) -> Reply<ListVolumeKeysReply> {
-        let request = request.into_inner();
-        let page = self.gateway.query(move |_, state| encryption::list_volume_keys(state, &request));
+        let (tenant, request) = (access::tenant(&request), request.into_inner());
+        let page = self.gateway.query(move |_, state| {
+            let mut page = encryption::list_volume_keys(state, &request)?;
+            if let Some(tenant) = tenant {
+                page.volumes.retain(|keys| data_owner(state, VolumeId(keys.data)).is_ok_and(|owner| owner == tenant));
+            }
+            Ok(page)
+        });
         page.await.map(Response::new).map_err(status)
     }
 

@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::errors::etcd_status;
 use super::{Headers, request_id};
+use crate::access::etcd_keys::{self, is_inside};
 use crate::gateway::{CallError, Gateway};
 use crate::leader::command;
 
@@ -43,6 +44,7 @@ fn checked(check: Result<(), cairn_meta_core::Refusal>) -> Result<(), Status> {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        etcd_keys::check(&request, |range| is_inside(&range.key, &range.range_end))?;
         let request = request.into_inner();
         checked(kv::check_range(&request))?;
         let linearizable = !request.serializable;
@@ -59,6 +61,7 @@ impl Kv for KvService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let id = request_id(&request);
+        etcd_keys::check(&request, |put| is_inside(&put.key, &[]))?;
         let request = request.into_inner();
         checked(kv::check_put(&request))?;
         let Answer::KvPut(mut response) = self.propose(Payload::KvPut(request), id).await? else {
@@ -73,6 +76,7 @@ impl Kv for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let id = request_id(&request);
+        etcd_keys::check(&request, |delete| is_inside(&delete.key, &delete.range_end))?;
         let request = request.into_inner();
         checked(kv::check_delete_range(&request))?;
         let Answer::KvDeleteRange(mut response) = self.propose(Payload::KvDeleteRange(request), id).await? else {
@@ -84,6 +88,7 @@ impl Kv for KvService {
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let id = request_id(&request);
+        etcd_keys::check(&request, etcd_keys::is_txn_inside)?;
         let request = request.into_inner();
         checked(kv::check_txn(&request))?;
         let Answer::KvTxn(mut response) = self.propose(Payload::KvTxn(request), id).await? else {

@@ -5,7 +5,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_meta_core::{Failure, FencePending, Refusal, fence_pending, health, members, moves, query, scrub, upgrade};
+use cairn_meta_core::access::{BACKGROUND_NODE, check_snapshot, not_owned};
+use cairn_meta_core::{
+    Failure, FencePending, Refusal, audit, fence_pending, health, members, moves, query, scrub, upgrade,
+};
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
@@ -34,6 +37,7 @@ use cairn_proto::meta::{
     StatusReply, StatusRequest, UndeleteVolumeReply, UndeleteVolumeRequest, UnpublishVolumeReply,
     UnpublishVolumeRequest, WatchMapRequest,
 };
+use cairn_types::security::Role;
 use cairn_types::{Epoch, PoolId};
 use futures::Stream;
 use tokio::sync::{mpsc, watch};
@@ -44,25 +48,25 @@ use tonic::{Code, Request, Response, Status};
 
 use super::errors::{explained, status};
 use super::kv::unexpected_reply;
-use super::preempt::BACKGROUND_NODE;
-use super::request_id;
 use super::snapshots::{named_group, named_snapshot};
 use super::upgrade::supported_by;
+use super::{Origin, request_id, tenants};
+use crate::access;
 use crate::disk::DiskSpace;
 use crate::gateway::Gateway;
-use crate::leader::{Leader, command};
+use crate::leader::Leader;
 use crate::peers::Peers;
 use crate::upgrade::Upgrader;
 
 /// Map updates buffered per stream. A slow client gets one larger update instead.
 const UPDATES: usize = 4;
 /// How long an attach waits for its fence before it reports what is missing. The client retries.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_REMEDY: &str = "retry with the same session and sequence";
 /// The most PGs or OSDs listed in one message.
 const NAMED: usize = 8;
 /// A watch ends after about this long at a member that has no leader or hangs, so that the client tries another member.
-const LEADERLESS: Duration = Duration::from_secs(5);
+pub(super) const LEADERLESS: Duration = Duration::from_secs(5);
 
 pub(crate) struct MetaService {
     pub(crate) me: u64,
@@ -80,10 +84,10 @@ type Reply<T> = Result<Response<T>, Status>;
 /// Takes the mutation id off a request, proposes the rest as one command, and expects the reply of the same name.
 macro_rules! mutate {
     ($service:expr, $request:expr, $kind:ident) => {{
-        let id = request_id(&$request);
+        let origin = Origin::of(&$request);
         let mut request = $request.into_inner();
         let mutation = request.mutation.take();
-        match $service.carry_out(stringify!($kind), Payload::$kind(request), mutation, id).await? {
+        match $service.carry_out(stringify!($kind), Payload::$kind(request), mutation, origin).await? {
             Answer::$kind(reply) => reply,
             _ => return Err(unexpected_reply()),
         }
@@ -96,13 +100,14 @@ impl MetaService {
         name: &'static str,
         payload: Payload,
         mutation: Option<Mutation>,
-        id: String,
+        mut origin: Origin,
     ) -> Result<Answer, Status> {
-        let mut command = command(payload, id);
         let mutation = mutation.unwrap_or_default();
         if !mutation.request_id.is_empty() && mutation.request_id.len() <= 128 {
-            command.request_id = mutation.request_id;
+            origin.request_id = mutation.request_id;
         }
+        let audited = audit::describe(None, &payload);
+        let mut command = origin.command(payload, self.gateway.progress().version);
         let request_id = command.request_id.clone();
         let answer = match mutation.session.is_empty() {
             true => self.gateway.propose_once(command).await,
@@ -116,6 +121,9 @@ impl MetaService {
         match &answer {
             Ok(_) => tracing::debug!(request_id, command = name, "command applied"),
             Err(error) => tracing::info!(request_id, command = name, %error, "metadata command failed"),
+        }
+        if let Some((action, target)) = audited {
+            origin.log(action, &target, &answer.as_ref().err().map(ToString::to_string).unwrap_or_default());
         }
         answer.map_err(status)
     }
@@ -178,10 +186,9 @@ impl Meta for MetaService {
         }
         // Otherwise answer from the local state: status must work without a quorum.
         let seen = self.gateway.local(|machine, state| {
-            /// The most deletions listed in a status reply.
-            const DELETIONS: usize = 10;
+            const MAX_DELETIONS: usize = 10;
             // Report the leader even if a record cannot be read.
-            let deletions = query::deletions(machine, state, DELETIONS).unwrap_or_default();
+            let deletions = query::deletions(machine, state, MAX_DELETIONS).unwrap_or_default();
             let cluster = machine.cluster().map(|id| id.to_string()).unwrap_or_default();
             let versions = (machine.version().0, machine.version_steps().to_vec());
             (cluster, machine.map().epoch.0, versions, query::usage(machine), deletions)
@@ -190,6 +197,8 @@ impl Meta for MetaService {
             seen.await.map_err(status)?;
         let (role, progress) = (self.gateway.leadership().role, self.gateway.progress());
         let following = self.gateway.inspect(cairn_meta_raft::Node::following).await.map_err(status)?;
+        // Deletions name the volumes of other owners.
+        let deletions = if access::tenant(&request).is_some() { Vec::new() } else { deletions };
         let settled = self.leader.has_settled().await.map_err(status)?;
         let member = |m: &MemberRecord| Member {
             healthy: self.peers.is_reachable(m.id),
@@ -229,7 +238,7 @@ impl Meta for MetaService {
                 upgrade::admit("the joining member", supported_by(&request), self.gateway.progress().required);
             admitted.map_err(|refusal| status(refusal.into()))?;
         }
-        let id = request_id(&request);
+        let (id, origin) = (request_id(&request), Origin::of(&request));
         let mut request = request.into_inner();
         let mutation = request.mutation.get_or_insert_default();
         if mutation.session.is_empty() {
@@ -240,20 +249,21 @@ impl Meta for MetaService {
         if mutation.request_id.is_empty() || mutation.request_id.len() > 128 {
             mutation.request_id = id;
         }
-        self.leader.change_member(request).await.map(Response::new).map_err(status)
+        self.leader.change_member_for(&origin, request).await.map(Response::new)
     }
 
     type BackupStream = Pin<Box<dyn Stream<Item = Result<BackupPiece, Status>> + Send>>;
 
-    async fn backup(&self, _request: Request<BackupRequest>) -> Reply<Self::BackupStream> {
-        let receiver = self.start_backup().await?;
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+    async fn backup(&self, request: Request<BackupRequest>) -> Reply<Self::BackupStream> {
+        let started = self.start_backup().await;
+        Origin::of(&request).audit(&self.gateway, "back-up-metadata", "", &started).await;
+        Ok(Response::new(Box::pin(ReceiverStream::new(started?))))
     }
 
     type WatchMapStream = Pin<Box<dyn Stream<Item = Result<MapUpdate, Status>> + Send>>;
 
     async fn watch_map(&self, request: Request<WatchMapRequest>) -> Reply<Self::WatchMapStream> {
-        let mut since = Epoch(request.into_inner().since_epoch);
+        let (tenant, mut since) = (access::tenant(&request), Epoch(request.get_ref().since_epoch));
         let (updates, receiver) = mpsc::channel(UPDATES);
         let (gateway, mut epochs, stop) = (self.gateway.clone(), self.epochs.clone(), self.stop.clone());
         tokio::spawn(async move {
@@ -268,7 +278,9 @@ impl Meta for MetaService {
                     true => gateway.local_serialized(move |machine, _| machine.map_since(since)).await,
                     false => gateway.local(move |machine, _| machine.map_since(since)).await,
                 };
-                let update = update.map_err(status);
+                let update = update
+                    .map(|update| update.map(|update| tenants::map_of(tenant.as_deref(), update)))
+                    .map_err(status);
                 let ended = update.is_err();
                 if let Some(update) = update.transpose() {
                     since = update.as_ref().map_or(since, |update| Epoch(update.epoch));
@@ -333,10 +345,22 @@ impl Meta for MetaService {
             let plan = self.gateway.query(move |machine, state| moves::dry_run(machine, state, &request));
             return plan.await.map(Response::new).map_err(status);
         }
+        access::require(&request, &[Role::Admin, Role::Operator], "change the placement of data")?;
         Ok(Response::new(mutate!(self, request, ChangePlacement)))
     }
 
     async fn change_settings(&self, request: Request<ChangeSettingsRequest>) -> Reply<ChangeSettingsReply> {
+        if *request.get_ref()
+            == (ChangeSettingsRequest { mutation: request.get_ref().mutation.clone(), ..Default::default() })
+            && access::principal(&request).is_some()
+        {
+            let read = self.gateway.read(|machine, _| ChangeSettingsReply {
+                settings: Some((&machine.map().settings).into()),
+                epoch: machine.map().epoch.0,
+            });
+            return read.await.map(Response::new).map_err(status);
+        }
+        access::require(&request, &[Role::Admin], "change the settings")?;
         Ok(Response::new(mutate!(self, request, ChangeSettings)))
     }
 
@@ -349,6 +373,13 @@ impl Meta for MetaService {
     }
 
     async fn schedule_scrubs(&self, request: Request<ScheduleScrubsRequest>) -> Reply<ScheduleScrubsReply> {
+        if let ScheduleScrubsRequest { light_s: None, deep_s: None, paused: None, .. } = request.get_ref()
+            && access::principal(&request).is_some()
+        {
+            let read = self.gateway.read(|machine, _| ScheduleScrubsReply { schedule: scrub::pgs(machine).schedule });
+            return read.await.map(Response::new).map_err(status);
+        }
+        access::require(&request, &[Role::Admin], "change the scrub schedule")?;
         Ok(Response::new(mutate!(self, request, ScheduleScrubs)))
     }
 
@@ -364,8 +395,10 @@ impl Meta for MetaService {
         Ok(Response::new(mutate!(self, request, CreatePool)))
     }
 
-    async fn list_pools(&self, _request: Request<ListPoolsRequest>) -> Reply<ListPoolsReply> {
-        let pools = self.gateway.read(|machine, _| query::pools(machine)).await.map_err(status)?;
+    async fn list_pools(&self, request: Request<ListPoolsRequest>) -> Reply<ListPoolsReply> {
+        let caller = access::principal(&request).cloned();
+        let pools =
+            self.gateway.query(move |machine, _| tenants::pools_of(machine, caller.as_ref())).await.map_err(status)?;
         Ok(Response::new(ListPoolsReply { pools }))
     }
 
@@ -378,13 +411,17 @@ impl Meta for MetaService {
     }
 
     async fn get_volume(&self, request: Request<GetVolumeRequest>) -> Reply<GetVolumeReply> {
-        let by = request.into_inner().volume;
-        let found = self.gateway.query(move |_, state| query::required_volume(state, by.as_ref()));
+        let (tenant, by) = (access::tenant(&request), request.into_inner().volume);
+        let found = self.gateway.query(move |_, state| match (query::required_volume(state, by.as_ref()), tenant) {
+            (Ok(volume), Some(tenant)) if volume.owner != tenant => Err(not_owned(&tenant, "volume").into()),
+            (Err(Failure::Refused(_)), Some(tenant)) => Err(not_owned(&tenant, "volume").into()),
+            (found, _) => found,
+        });
         Ok(Response::new(GetVolumeReply { volume: Some(found.await.map_err(status)?) }))
     }
 
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Reply<ListVolumesReply> {
-        self.list_with_expiry(request.into_inner()).await.map(Response::new).map_err(status)
+        self.list_with_expiry(access::tenant(&request), request.into_inner()).await.map(Response::new).map_err(status)
     }
 
     async fn resize_volume(&self, request: Request<ResizeVolumeRequest>) -> Reply<ResizeVolumeReply> {
@@ -392,7 +429,7 @@ impl Meta for MetaService {
     }
 
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> Reply<DeleteVolumeReply> {
-        self.preempt_background_work(request.get_ref().volume.as_ref()).await?;
+        self.preempt_background_work(&request, request.get_ref().volume.as_ref()).await?;
         self.with_expiry(mutate!(self, request, DeleteVolume)).await.map(Response::new).map_err(status)
     }
 
@@ -461,8 +498,11 @@ impl Meta for MetaService {
     }
 
     async fn get_snapshot(&self, request: Request<GetSnapshotRequest>) -> Reply<GetSnapshotReply> {
-        let by = request.into_inner().snapshot.unwrap_or_default();
+        let (tenant, by) = (access::tenant(&request), request.into_inner().snapshot.unwrap_or_default());
         let found = self.gateway.query(move |machine, state| {
+            if let Some(tenant) = tenant {
+                check_snapshot(state, &tenant, Some(&by))?.ok_or_else(|| not_owned(&tenant, "snapshot"))?;
+            }
             let found = query::snapshot(machine, state, &by)?;
             let missing = || Refusal::new(ErrorCode::NotFound, format!("there is no snapshot {}", named_snapshot(&by)));
             found.ok_or_else(|| Failure::from(missing()))
@@ -471,8 +511,8 @@ impl Meta for MetaService {
     }
 
     async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Reply<ListSnapshotsReply> {
-        let request = request.into_inner();
-        let page = self.gateway.query(move |_, state| query::snapshots(state, &request));
+        let (tenant, request) = (access::tenant(&request), request.into_inner());
+        let page = self.gateway.query(move |_, state| query::snapshots_of(state, &request, tenant.as_deref()));
         page.await.map(Response::new).map_err(status)
     }
 
@@ -517,7 +557,7 @@ impl Meta for MetaService {
         let address = request.remote_addr().map(|from| from.ip().to_canonical().to_string());
         request.get_mut().address = address.unwrap_or_default();
         if request.get_ref().node != BACKGROUND_NODE {
-            self.preempt_background_work(request.get_ref().volume.as_ref()).await?;
+            self.preempt_background_work(&request, request.get_ref().volume.as_ref()).await?;
         }
         let reply: AttachReply = mutate!(self, request, Attach);
         let pool = PoolId(reply.volume.as_ref().map_or(0, |volume| volume.pool));

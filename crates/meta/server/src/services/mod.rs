@@ -9,9 +9,12 @@ mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod meta;
+mod origin;
 mod preempt;
 pub(crate) mod raft;
+pub(crate) mod security;
 mod snapshots;
+mod tenants;
 mod trash;
 pub(crate) mod upgrade;
 pub(crate) mod watch;
@@ -22,6 +25,7 @@ use tokio::sync::watch::Receiver;
 use tonic::Request;
 use uuid::Uuid;
 
+pub(crate) use self::origin::Origin;
 use crate::gateway::Gateway;
 
 /// The metadata key that carries a request's id from service to service.

@@ -8,9 +8,13 @@ use crate::clock;
 use crate::gateway::CallError;
 
 impl MetaService {
-    pub(super) async fn list_with_expiry(&self, request: ListVolumesRequest) -> Result<ListVolumesReply, CallError> {
+    pub(super) async fn list_with_expiry(
+        &self,
+        owner: Option<String>,
+        request: ListVolumesRequest,
+    ) -> Result<ListVolumesReply, CallError> {
         let page = self.gateway.query(move |machine, state| {
-            let (mut page, now_s) = (query::volumes(machine, state, &request)?, clock::now_s());
+            let (mut page, now_s) = (query::volumes_of(machine, state, &request, owner.as_deref())?, clock::now_s());
             page.volumes.iter_mut().for_each(|volume| retention::estimate_expiry(machine, volume, now_s));
             Ok(page)
         });

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use super::Origin;
 use super::errors::status;
 use crate::upgrade::Upgrader;
 
@@ -56,7 +57,10 @@ impl Upgrade for UpgradeService {
     }
 
     async fn finalize(&self, request: Request<FinalizeRequest>) -> Result<Response<FinalizeReply>, Status> {
-        self.upgrader.finalize(request.into_inner()).await.map(Response::new).map_err(status)
+        let origin = Origin::of(&request);
+        let finalized = self.upgrader.finalize(request.into_inner()).await.map_err(status);
+        origin.audit(&self.upgrader.gateway, "finalize-upgrade", "", &finalized).await;
+        finalized.map(Response::new)
     }
 
     async fn abort_finalize(&self, _: Request<AbortFinalizeRequest>) -> Result<Response<AbortFinalizeReply>, Status> {

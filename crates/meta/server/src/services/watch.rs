@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Headers;
 use super::errors::etcd_status;
+use crate::access::etcd_keys;
 use crate::gateway::{CallError, Gateway};
 use crate::kv_hub::{Change, KvHub, WatchFilter, WatchKey};
 
@@ -61,6 +62,7 @@ impl Watch for WatchService {
             wake: Arc::default(),
             watches: BTreeMap::new(),
             next_id: 0,
+            confined: etcd_keys::is_confined(&request),
         };
         let (stop, requests) = (self.stop.clone(), request.into_inner());
         tokio::spawn(async move { stop.run_until_cancelled(session.run(requests)).await });
@@ -86,6 +88,8 @@ struct Session {
     wake: Arc<Notify>,
     watches: BTreeMap<i64, OpenWatch>,
     next_id: i64,
+    /// The caller may watch only the keys of an API server.
+    confined: bool,
 }
 
 /// The client is gone, or the stream must end.
@@ -152,6 +156,9 @@ impl Session {
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Ended> {
+        if self.confined && !etcd_keys::is_inside(&request.key, &request.range_end) {
+            return self.refuse(etcd_keys::OUTSIDE).await;
+        }
         let start = request.start_revision;
         let (wanted, progress) = (request.watch_id, request.progress_notify);
         let interest = filter_of(request);

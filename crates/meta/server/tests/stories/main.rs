@@ -12,5 +12,6 @@ mod members;
 mod osds;
 mod placement;
 mod replay;
+mod security;
 mod support;
 mod upgrade;

@@ -12,11 +12,12 @@ use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::enrolment::EnrolmentRequest;
 use super::protocol::{self, Admission, FORMAT, JoinReply, JoinRequest, JoiningHost, SERVER_NAME};
 use super::token::Token;
 
 /// Timeout for the whole request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a host did not join.
 #[derive(Debug, thiserror::Error)]
@@ -50,8 +51,8 @@ pub enum JoinError {
 ///
 /// # Errors
 /// [`JoinError`].
-pub async fn request_join(token: &Token, host: &JoiningHost) -> Result<Admission, JoinError> {
-    ask(token.endpoint, client_config(token.authority).with_no_client_auth(), &token.secret, host).await
+pub async fn request_join(token: &Token, host: &JoiningHost, keys: EnrolmentRequest) -> Result<Admission, JoinError> {
+    ask(token.endpoint, client_config(token.authority).with_no_client_auth(), &token.secret, host, Some(keys)).await
 }
 
 /// One request to the first host.
@@ -60,6 +61,7 @@ pub(super) async fn ask(
     tls: ClientConfig,
     secret: &[u8],
     host: &JoiningHost,
+    enrolment: Option<EnrolmentRequest>,
 ) -> Result<Admission, JoinError> {
     let unreachable = move |cause: String| JoinError::Unreachable { endpoint, cause };
     let exchange = async {
@@ -67,7 +69,7 @@ pub(super) async fn ask(
         let name = ServerName::try_from(SERVER_NAME).expect("a constant that is a name");
         let connector = TlsConnector::from(Arc::new(tls));
         let mut stream = connector.connect(name, stream).await.map_err(|error| tls_failed(endpoint, &error))?;
-        let request = JoinRequest { format: FORMAT, secret: secret.to_vec(), newcomer: host.clone() };
+        let request = JoinRequest { format: FORMAT, secret: secret.to_vec(), newcomer: host.clone(), enrolment };
         let failed = |error: std::io::Error| unreachable(error.to_string());
         protocol::write(&mut stream, &request).await.map_err(failed)?;
         let answer: JoinReply = protocol::read(&mut stream, "the first host's join reply").await.map_err(failed)??;
@@ -152,11 +154,13 @@ impl ServerCertVerifier for Pinned {
 mod tests {
     use std::net::{Ipv4Addr, TcpListener};
 
+    use cairn_types::security::{Role, SecurityMode};
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::cluster::{Member, Network};
     use crate::join::{Invitations, Moment, serve};
+    use crate::security::{self, Trust};
     use crate::{Cluster, Layout, pki};
 
     /// A first host that serves the join endpoint, and a token for it.
@@ -185,14 +189,48 @@ mod tests {
         JoiningHost { node: "b".into(), address: Ipv4Addr::new(127, 0, 0, 2).into(), control_plane: false }
     }
 
+    async fn join(token: &Token) -> Result<Admission, JoinError> {
+        let folder = tempfile::tempdir().unwrap();
+        let keys = EnrolmentRequest::joining(&Layout::at(folder.path()).unwrap(), false).unwrap();
+        request_join(token, &joining_host(), keys).await
+    }
+
+    #[tokio::test]
+    async fn before_the_first_quorum_the_first_host_signs_what_the_token_allows() {
+        let folder = tempfile::tempdir().unwrap();
+        let (layout, admin, stop) = first_host(&folder, "a").await;
+        security::create(&layout, "a", false, SecurityMode::Enforced).unwrap();
+        let token = Token { secret: [7; 16], ..admin.clone() };
+        let invite = |list: &mut Invitations| {
+            list.invite(&token.secret, 600, &Moment::now());
+            list.limit(&token.secret, Trust::Node);
+            Ok(())
+        };
+        Invitations::change(&layout, invite).unwrap();
+        let own = Layout::at(&folder.path().join("b")).unwrap();
+        let keys = EnrolmentRequest::joining(&own, true).unwrap();
+        let enrolment = request_join(&token, &joining_host(), keys).await.unwrap().enrolment.unwrap();
+        assert_eq!(enrolment.install(&own).unwrap(), [Role::Node]);
+        let identity = security::own(&own).reload().unwrap().unwrap();
+        assert_eq!(identity.principal().to_string(), "node:b");
+        assert_eq!(identity.policy, security::own(&layout).reload().unwrap().unwrap().policy);
+
+        let other_keys = join(&token).await.unwrap_err().to_string();
+        assert!(other_keys.contains("cairn token forget b"), "{other_keys}");
+        let tls = client_config(admin.authority).with_no_client_auth();
+        let old_release = ask(admin.endpoint, tls, &admin.secret, &joining_host(), None).await.unwrap_err().to_string();
+        assert!(old_release.contains("uses mutual TLS"), "{old_release}");
+        stop.cancel();
+    }
+
     #[tokio::test]
     async fn the_invited_are_let_in_and_strangers_told_why_not() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, token, stop) = first_host(&folder, "a").await;
-        let admission = request_join(&token, &joining_host()).await.unwrap();
+        let admission = join(&token).await.unwrap();
         assert_eq!(admission.members, Cluster::load(&layout).unwrap().unwrap().members);
         let guessed = Token { secret: [6; 16], ..token.clone() };
-        let error = request_join(&guessed, &joining_host()).await.unwrap_err();
+        let error = join(&guessed).await.unwrap_err();
         assert!(matches!(&error, JoinError::Refused(why) if why.contains("token create")), "{error}");
         stop.cancel();
     }
@@ -203,7 +241,7 @@ mod tests {
         let (_, token, stop) = first_host(&folder, "a").await;
         let (_, other, other_stop) = first_host(&folder, "b").await;
         let misled = Token { endpoint: other.endpoint, ..token };
-        let error = request_join(&misled, &joining_host()).await.unwrap_err();
+        let error = join(&misled).await.unwrap_err();
         assert!(matches!(error, JoinError::WrongCluster(_)), "{error}");
         stop.cancel();
         other_stop.cancel();
@@ -212,8 +250,7 @@ mod tests {
     #[tokio::test]
     async fn a_door_that_is_not_there_is_named() {
         let endpoint = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
-        let error =
-            request_join(&Token { endpoint, authority: [0; 32], secret: [0; 16] }, &joining_host()).await.unwrap_err();
+        let error = join(&Token { endpoint, authority: [0; 32], secret: [0; 16] }).await.unwrap_err();
         assert!(error.to_string().contains(&endpoint.to_string()), "{error}");
     }
 

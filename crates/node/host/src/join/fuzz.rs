@@ -40,8 +40,14 @@ fn join_message() {
     let seat = json!({"control_plane": false, "pods": "10.244.1.0/24", "networks": networks,
         "load_balancer_pool": null, "credentials": {"node.crt": "PEM"}});
     let welcome = json!({"members": [{"id": 1, "address": "127.0.0.1:7400"}], "authority": "PEM", "seat": seat});
+    let keys = json!({"keys": {"node": [4, 1]}, "joined": false, "needs_enforced": true});
+    let enrolment = json!({"trust": "node", "mode": "enforced", "certificates": {"node": "PEM"}, "roots": "PEM",
+        "serial": 1, "signer": "id", "lifetime_s": 60});
+    let newcomer = json!({"node": "b", "address": "127.0.0.2"});
     let seeds = [
-        json!({"format": FORMAT, "secret": [1, 2, 3], "newcomer": {"node": "b", "address": "127.0.0.2"}}),
+        json!({"format": FORMAT, "secret": [1, 2, 3], "newcomer": newcomer}),
+        json!({"format": FORMAT, "secret": [1], "newcomer": newcomer, "enrolment": keys}),
+        json!({"format": FORMAT, "welcome": {"members": [], "authority": "", "enrolment": enrolment}, "refused": ""}),
         json!({"format": FORMAT, "welcome": welcome, "refused": ""}),
         json!({"format": FORMAT, "welcome": null, "refused": "the token has expired"}),
     ];

@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 use super::protocol::JoiningHost;
 use crate::format::{self, ParseError};
 use crate::orchestrator::Networks;
+use crate::security::Trust;
 use crate::{Layout, pki, process};
 
 /// The formats that this build reads. Format 1 is written without a `format` field.
@@ -34,6 +35,12 @@ pub struct Invitations {
     /// The pod network of each host that joined.
     #[serde(default)]
     pods: BTreeMap<String, Ipv4Net>,
+    /// The tokens that give less than full trust, by hash. There are none while security is off.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    limited: BTreeMap<String, Trust>,
+    /// The hash of each enrolled host's node key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    node_keys: BTreeMap<String, String>,
 }
 
 /// When a join token was issued, and for how many seconds it is valid.
@@ -92,6 +99,12 @@ pub enum InvitationError {
         /// The address of the host that has it.
         address: IpAddr,
     },
+    /// A limited token must not give one host the certificate of another.
+    #[error(
+        "a host named `{0}` has joined with other keys, and a token with --role cannot replace it; choose another name \
+         with --node, or, if that host was reset, run `cairn token forget {0}` on the first host"
+    )]
+    OtherKeys(String),
     /// Another host has the address.
     #[error(
         "the host `{name}` has joined from {address} already; choose another --address, or, if that host was removed \
@@ -109,7 +122,7 @@ pub enum InvitationError {
         .0.escape_debug()
     )]
     BadName(String),
-    /// The host cannot become a node of the orchestrator.
+    /// The host cannot become a node of the orchestrator, or cannot have the certificates that it needs.
     #[error("{0}")]
     NotAssignable(String),
     /// Another release wrote the file.
@@ -177,8 +190,35 @@ impl Invitations {
         let expired: Vec<String> = self.open.keys().filter(|hash| !self.is_valid(hash, now)).cloned().collect();
         self.open.retain(|hash, _| !expired.contains(hash));
         self.issued.retain(|hash, _| self.open.contains_key(hash));
+        self.limited.retain(|hash, _| self.open.contains_key(hash));
         self.open.insert(hashed(secret), now.wall_s.saturating_add(valid_s));
         self.issued.insert(hashed(secret), Issued { at: now.clone(), valid_s });
+    }
+
+    /// Sets what the hosts that join with this secret are trusted with.
+    pub fn limit(&mut self, secret: &[u8], trust: Trust) {
+        if !trust.is_admin() {
+            self.limited.insert(hashed(secret), trust);
+        }
+    }
+
+    pub(super) fn trust(&self, secret: &[u8]) -> Trust {
+        self.limited.get(&hashed(secret)).copied().unwrap_or_default()
+    }
+
+    /// Records the node key of an admitted host. `known`: the list had the host before this request.
+    pub(super) fn bind_key(
+        &mut self,
+        node: &str,
+        key: &[u8],
+        trust: Trust,
+        known: bool,
+    ) -> Result<(), InvitationError> {
+        if known && !trust.is_admin() && self.node_keys.get(node) != Some(&hashed(key)) {
+            return Err(InvitationError::OtherKeys(node.to_owned()));
+        }
+        self.node_keys.insert(node.to_owned(), hashed(key));
+        Ok(())
     }
 
     fn is_valid(&self, hash: &str, now: &Moment) -> bool {
@@ -251,6 +291,7 @@ impl Invitations {
     /// Removes a host, so that its name and address can join again. Returns whether it was known.
     pub fn forget(&mut self, node: &str) -> bool {
         self.pods.remove(node);
+        self.node_keys.remove(node);
         self.hosts.remove(node).is_some()
     }
 

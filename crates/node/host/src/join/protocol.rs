@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::enrolment::{Enrolment, EnrolmentRequest};
 use crate::cluster::{Member, Network};
 use crate::format::{self, ParseError};
 use crate::orchestrator::{Networks, Orchestrator};
@@ -42,6 +43,9 @@ pub(super) struct JoinRequest {
     pub(super) secret: Vec<u8>,
     /// The host that asks to join.
     pub(super) newcomer: JoiningHost,
+    /// Absent from a release without mutual TLS, and when a host is readdressed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) enrolment: Option<EnrolmentRequest>,
 }
 
 /// What an admitted host receives.
@@ -53,6 +57,9 @@ pub struct Admission {
     pub authority: String,
     /// The host's part of the orchestrator. Present if the cluster runs pods.
     pub seat: Option<NodeAssignment>,
+    /// The host's storage certificates. Present unless security is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub enrolment: Option<Enrolment>,
 }
 
 /// A joining host's part of the orchestrator.
@@ -125,7 +132,7 @@ mod tests {
     #[tokio::test]
     async fn a_reply_of_another_format_is_not_used_although_it_parses() {
         let mut bytes = Vec::new();
-        let welcome = Some(Admission { members: Vec::new(), authority: String::new(), seat: None });
+        let welcome = Some(Admission { members: Vec::new(), authority: String::new(), seat: None, enrolment: None });
         write(&mut bytes, &JoinReply { format: 99, welcome, refused: String::new() }).await.unwrap();
         let error = read::<JoinReply>(&mut &bytes[..], "the reply").await.unwrap().err().unwrap();
         format::assert_names_versions(error, FORMAT);

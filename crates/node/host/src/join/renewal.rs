@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use cairn_meta_client::MetaClient;
 use cairn_proto::meta::ListNodesRequest;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -17,15 +16,15 @@ use super::invitations::{InvitationError, Invitations};
 use super::protocol::{JoiningHost, NodeAssignment};
 use crate::orchestrator::Orchestrator;
 use crate::pki::{self, CONTROLLERS_USER, Credentials};
-use crate::{Cluster, Layout};
+use crate::{Cluster, Layout, security};
 
 /// For the metadata service to list the hosts. One silent member costs 2 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Each host's addresses as its OSDs and its attach daemon have registered them. Empty if the cluster does not answer.
-pub(crate) async fn registered_addresses(cluster: &Cluster) -> BTreeMap<String, Vec<IpAddr>> {
+pub(crate) async fn registered_addresses(layout: &Layout, cluster: &Cluster) -> BTreeMap<String, Vec<IpAddr>> {
     let lookup = async {
-        let client = MetaClient::new(&cluster.meta_endpoints()).ok()?;
+        let client = security::client(layout, &cluster.meta_endpoints()).ok()?;
         let mut hosts: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
         for osd in client.map_once().await.ok()?.osds.values().filter(|osd| osd.up) {
             let addresses = osd.addresses.iter().filter_map(|address| address.strip_prefix("tcp:")?.parse().ok());
@@ -61,7 +60,7 @@ pub(crate) async fn request_certificates(
         return outcome;
     }
     let port = cluster.network.as_ref().map_or(0, |network| network.join_address().port());
-    let hosts = registered_addresses(cluster).await.into_iter().filter(|(name, _)| *name != host.node);
+    let hosts = registered_addresses(layout, cluster).await.into_iter().filter(|(name, _)| *name != host.node);
     let others = hosts.flat_map(|(_, addresses)| addresses).map(|address| SocketAddr::new(address, port));
     let others = others.filter(|endpoint| !endpoints.contains(endpoint)).collect();
     ask_all(&others, &tls, host).await.unwrap_or_else(|| {
@@ -83,7 +82,7 @@ async fn ask_all(
     let mut requests = JoinSet::new();
     for endpoint in endpoints.iter().copied() {
         let (tls, host) = (tls.clone(), host.clone());
-        requests.spawn(async move { ask(endpoint, tls, &[], &host).await });
+        requests.spawn(async move { ask(endpoint, tls, &[], &host, None).await });
     }
     while let Some(reply) = requests.join_next().await {
         return Some(match reply.ok()? {

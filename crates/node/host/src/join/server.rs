@@ -1,11 +1,13 @@
 //! The join endpoint: a TLS listener on the first host, which has the CA key. It sends the metadata members to a host with a
-//! valid token, and the reason for the refusal to any other. It changes only the list of hosts.
+//! valid token, and the reason for the refusal to any other. It changes only the list of hosts, and has the host's storage
+//! keys signed.
 //!
 //! A readdressed host asks here for new certificates. It has no token, and presents a client certificate instead.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_types::security::Role;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -15,16 +17,17 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use super::enrolment::{Duties, Enrolment, roles_to_sign};
 use super::invitations::{InvitationError, Invitations, Moment};
 use super::protocol::{self, Admission, FORMAT, JoinReply, JoinRequest, JoiningHost, NodeAssignment};
 use super::renewal;
 use crate::cluster::Network;
 use crate::orchestrator::Orchestrator;
 use crate::pki::Credentials;
-use crate::{Cluster, Layout};
+use crate::{Cluster, Layout, security};
 
 /// Timeout for one connection.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Maximum number of concurrent connections.
 const MAX_CONNECTIONS: usize = 16;
@@ -114,28 +117,49 @@ async fn answer(layout: &Layout, request: &JoinRequest, user: Option<&str>) -> R
     let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being removed")?;
     let host = &request.newcomer;
     let registered = match Invitations::load(layout).map_err(refusal_text)?.conflicts_with(host) {
-        true => renewal::registered_addresses(&cluster).await,
+        true => renewal::registered_addresses(layout, &cluster).await,
         false => [].into(),
     };
+    let mode = security::mode(layout).map_err(|error| format!("on the first host: {error}"))?;
+    let mut members = cluster.members.iter().filter_map(|member| member.address.parse::<std::net::SocketAddr>().ok());
+    let member = members.any(|member| member.ip() == host.address);
+    // The metadata members' hosts run the control plane.
+    let duties = Duties { member, control_plane: cluster.orchestrator.is_some() && (member || host.control_plane) };
+    let keys = request.enrolment.as_ref();
     let admit = |list: &mut Invitations| {
         list.follow_moves(host, &registered);
         if let Some(user) = user {
-            return renewal::issue(layout, &cluster, list, host, user).map(Some);
+            return Ok((Some(renewal::issue(layout, &cluster, list, host, user)?), None));
         }
+        let (known, trust) = (list.has_host(&host.node), list.trust(&request.secret));
         list.admit(&request.secret, host, &Moment::now())?;
-        assign_node(layout, &cluster, list, host).map_err(InvitationError::NotAssignable)
+        let roles = roles_to_sign(keys, mode, trust, duties).map_err(InvitationError::NotAssignable)?;
+        let keys = keys.filter(|_| !roles.is_empty());
+        if let Some(key) = keys.and_then(|keys| keys.key(Role::Node)) {
+            list.bind_key(&host.node, key, trust, known)?;
+        }
+        let seat = match keys.is_some_and(|keys| keys.joined) {
+            true => None,
+            false => assign_node(layout, &cluster, list, host, duties).map_err(InvitationError::NotAssignable)?,
+        };
+        Ok((seat, keys.map(|keys| (keys, trust, roles))))
     };
-    let seat = Invitations::change(layout, admit).map_err(refusal_text)?;
+    let (seat, to_sign) = Invitations::change(layout, admit).map_err(refusal_text)?;
+    let enrolment = match to_sign {
+        Some((keys, trust, roles)) => Some(Enrolment::sign(layout, &cluster, &host.node, keys, (trust, &roles)).await?),
+        None => None,
+    };
     let authority = std::fs::read_to_string(layout.pki().join("ca.crt")).map_err(|error| error.to_string())?;
-    Ok(Admission { members: cluster.members, authority, seat })
+    Ok(Admission { members: cluster.members, authority, seat, enrolment })
 }
 
-/// Assigns the host its part of the orchestrator. The metadata members' hosts run the control plane.
+/// Assigns the host its part of the orchestrator.
 fn assign_node(
     layout: &Layout,
     cluster: &Cluster,
     list: &mut Invitations,
     host: &JoiningHost,
+    duties: Duties,
 ) -> Result<Option<NodeAssignment>, String> {
     let JoiningHost { node, address, control_plane } = host;
     let Some(Orchestrator { networks, load_balancer_pool, .. }) = cluster.orchestrator.clone() else {
@@ -149,8 +173,7 @@ fn assign_node(
             networks.pods
         )
     })?;
-    let mut members = cluster.members.iter().filter_map(|member| member.address.parse::<std::net::SocketAddr>().ok());
-    let control_plane = *control_plane || members.any(|member| member.ip() == *address);
+    let control_plane = duties.control_plane;
     let credentials =
         Credentials::issue(layout, node, *address, &networks, control_plane).map_err(|error| error.to_string())?;
     Ok(Some(NodeAssignment { control_plane, pods, networks, load_balancer_pool, credentials }))

@@ -8,6 +8,8 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_identity::CREDENTIALS_ENV;
+use cairn_types::security::Role as StorageRole;
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -19,9 +21,9 @@ use super::shared_state::SharedState;
 use crate::exit_report::ExitReporter;
 use crate::logs::{self, ERROR_FILE_VARIABLE, LogMark};
 use crate::process::ProcessId;
-use crate::roles::Role;
+use crate::roles::{Role, RoleKind};
 use crate::state::Running;
-use crate::{Layout, disks};
+use crate::{Layout, disks, security};
 
 /// A process that has run this long counts as started, and its next restart has the shortest delay.
 const SETTLED: Duration = Duration::from_secs(10);
@@ -38,6 +40,8 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 const ORDER_POLL: Duration = Duration::from_millis(5);
 /// A log file beyond this size is rotated when its process starts again.
 const MAX_LOG: u64 = 16 << 20;
+/// The CSI driver reads snapshots as this node, whatever its own role is.
+const NODE_CREDENTIALS_ENV: &str = "CAIRN_NODE_CREDENTIALS";
 
 pub(super) struct Daemon {
     pub(super) name: String,
@@ -195,11 +199,22 @@ impl Daemon {
             let (device, _) = spawn_blocking(move || search.locate()).await.map_err(|error| error.to_string())??;
             role.set_device(&device);
         }
+        if role.kind == RoleKind::Meta {
+            security::ensure_member(&self.layout).await?;
+        }
         let output = || log.and_then(|log| log.try_clone().ok()).map_or_else(Stdio::null, Stdio::from);
         let program = role.program.as_ref().unwrap_or(&self.binary);
         let mut command = Command::new(program);
         // Its own process group, so that Ctrl-C at the terminal reaches the supervisor alone.
         command.args(&role.args).stdin(Stdio::null()).stdout(output()).stderr(output()).process_group(0);
+        // A variable and not a flag, because release 0.1.0 ignores it.
+        match role.credentials {
+            Some(own) => command.env(CREDENTIALS_ENV, self.layout.credentials(own)),
+            None => command.env_remove(CREDENTIALS_ENV),
+        };
+        if role.kind == RoleKind::Csi {
+            command.env(NODE_CREDENTIALS_ENV, self.layout.credentials(StorageRole::Node));
+        }
         if role.program.is_none() {
             logs::take_fatal_error(&self.layout, &self.name);
             command.env(ERROR_FILE_VARIABLE, self.layout.error_file(&self.name));
@@ -231,12 +246,11 @@ fn is_failure(status: ExitStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::roles::RoleKind;
     use crate::state::State;
 
     fn daemon(layout: &Layout, shared: &Arc<SharedState>, script: &str) -> Daemon {
         let (name, args) = ("csi".to_owned(), vec!["-c".to_owned(), script.to_owned()]);
-        let role = Role { name: name.clone(), kind: RoleKind::Csi, program: None, args, disk: None };
+        let role = Role { name: name.clone(), kind: RoleKind::Csi, program: None, args, disk: None, credentials: None };
         Daemon {
             name,
             role: watch::channel(role).1,
@@ -245,7 +259,7 @@ mod tests {
             delay: Duration::from_millis(1),
             after: None,
             shared: Arc::clone(shared),
-            exit_reporter: Arc::new(ExitReporter::new(Vec::new())),
+            exit_reporter: Arc::new(ExitReporter::new(layout, Vec::new())),
             stop: CancellationToken::new(),
         }
     }

@@ -24,6 +24,7 @@ use crate::cluster::ClusterError;
 use crate::disks::{self, numbering};
 use crate::exit_report::ExitReporter;
 use crate::roles::{self, Role, RoleKind};
+use crate::security::{self, Renewals};
 pub use crate::state::{Running, State, StateError};
 use crate::{Cluster, Layout, join, members, quiesce, relocation, runtime};
 use daemon::Daemon;
@@ -97,10 +98,14 @@ pub async fn supervise(
         tracing::error!(%error, "cannot write containerd's configuration");
     }
     let (changed, reloaded) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let following = members::follow(layout.clone(), Arc::clone(&changed), Arc::clone(&reloaded), shutdown.clone());
+    // Shared with its renewal, which notices an enrolment and so ends the plaintext connections.
+    let own = security::own(&layout);
+    let renewals = Renewals::new(Arc::clone(&own));
+    let following = members::follow(layout.clone(), own, Arc::clone(&changed), Arc::clone(&reloaded), shutdown.clone());
     let following = tokio::spawn(following);
     let (tasks, new_osd_at) = (Vec::new(), Instant::now());
-    let mut host = Supervisor { layout, cluster, binary, shared, tasks, join_server: None, new_osd_at, shutdown };
+    let mut host =
+        Supervisor { layout, cluster, binary, shared, tasks, renewals, join_server: None, new_osd_at, shutdown };
     host.start_join_server().await;
     host.start_missing().await;
     loop {
@@ -133,6 +138,7 @@ struct Supervisor {
     binary: PathBuf,
     shared: Arc<SharedState>,
     tasks: Vec<Task>,
+    renewals: Renewals,
     join_server: Option<JoinHandle<()>>,
     /// When the last OSD without a number was started.
     new_osd_at: Instant,
@@ -241,7 +247,8 @@ impl Supervisor {
     }
 
     async fn start_missing(&mut self) {
-        let exit_reporter = Arc::new(ExitReporter::new(self.cluster.meta_endpoints()));
+        self.renewals.update(&self.layout, &self.cluster);
+        let exit_reporter = Arc::new(ExitReporter::new(&self.layout, self.cluster.meta_endpoints()));
         let mut last_new_disk = None;
         for role in roles::all(&self.layout, &self.cluster) {
             if self.tasks.iter().any(|task| task.name == role.name) {

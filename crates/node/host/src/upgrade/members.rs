@@ -1,7 +1,9 @@
 //! Calls to one particular metadata member. `MetaClient` would fail over to another.
 
+use std::error::Error;
 use std::time::Duration;
 
+use cairn_identity::grpc::{Untrusted, channel};
 use cairn_proto::etcdserverpb::MoveLeaderRequest;
 use cairn_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use cairn_proto::meta::meta_client::MetaClient;
@@ -17,8 +19,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn call<T>(address: &str, call: impl AsyncFnOnce(Channel) -> Result<T, Status>) -> Result<T, String> {
     let work = async {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-        let channel = endpoint.connect().await.map_err(|_| format!("cannot connect to {address}"))?;
-        call(channel).await.map_err(|status| format!("{address}: {}", status.message()))
+        call(channel(&endpoint, cairn_identity::installed())).await.map_err(|status| {
+            match Untrusted::cause_of(&status) {
+                Some(cause) => format!("{address}: {cause}"),
+                // A status that the member sent has no source.
+                None if status.source().is_some() => format!("cannot connect to {address}"),
+                None => format!("{address}: {}", status.message()),
+            }
+        })
     };
     tokio::time::timeout(CALL_TIMEOUT, work).await.unwrap_or_else(|_| Err(format!("{address} does not answer")))
 }

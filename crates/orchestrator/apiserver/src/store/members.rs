@@ -41,16 +41,16 @@ pub(super) struct Member {
 }
 
 impl Members {
-    /// Connects on first use.
+    /// Connects on first use, with the storage credentials of this process if it has any.
     pub(super) fn new(urls: &[String]) -> Result<Members, tonic::transport::Error> {
         let mut all = Vec::new();
         for (number, url) in urls.iter().enumerate() {
             let endpoint = Endpoint::from_shared(url.clone())?
                 .connect_timeout(Duration::from_secs(2))
                 .http2_keep_alive_interval(Duration::from_secs(10))
-                .keep_alive_timeout(Duration::from_secs(5))
-                .tcp_nodelay(true);
-            all.push(Member { channel: endpoint.connect_lazy(), number, silent: watch::Sender::new(()) });
+                .keep_alive_timeout(Duration::from_secs(5));
+            let channel = cairn_identity::grpc::channel(&endpoint, cairn_identity::installed());
+            all.push(Member { channel, number, silent: watch::Sender::new(()) });
         }
         Ok(Members { all, current: AtomicUsize::new(0), cut_off: watch::Sender::new(false) })
     }
@@ -116,7 +116,7 @@ impl Member {
 
     async fn answers(&self) -> bool {
         let mut client = KvClient::new(self.channel.clone());
-        let read = client.range(RangeRequest { key: Bytes::from_static(b"/pulse"), ..Default::default() });
+        let read = client.range(RangeRequest { key: Bytes::from_static(b"/registry/pulse"), ..Default::default() });
         matches!(tokio::time::timeout(MEMBER_TIMEOUT, read).await, Ok(Ok(_)))
     }
 }

@@ -237,17 +237,6 @@ async fn who_has_no_certificate_gets_nothing() {
     let config = kube::Config::from_custom_kubeconfig(config, &Default::default()).await.expect("a config");
     let forger = kube::Client::try_from(config).expect("a client");
     assert!(forger.apiserver_version().await.is_err());
-
-    let open = cairn_apiserver::Config {
-        listen: "0.0.0.0:0".parse().expect("an address"),
-        insecure_listen: false,
-        etcd: vec![],
-        tls: cairn_apiserver::TlsFiles { cert: "a".into(), key: "b".into(), ca: "c".into() },
-        token_key: "d".into(),
-        agent: None,
-        services: Default::default(),
-    };
-    assert!(matches!(cairn_apiserver::bind(&open).await, Err(cairn_apiserver::Error::NotLoopback(_))));
     stand.stop().await;
 }
 

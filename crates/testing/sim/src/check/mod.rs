@@ -1,5 +1,6 @@
 //! The properties that every run must satisfy, with one checker per file.
 
+pub(crate) mod access;
 pub(crate) mod epochs;
 pub(crate) mod flush;
 pub(crate) mod linear;
@@ -42,6 +43,10 @@ pub enum Check {
     Store,
     /// Every member can be rolled back until a finalize begins, and none is left behind by it.
     Versions,
+    /// A request succeeds only with a grant, and a client with a grant is never denied.
+    Access,
+    /// No OSD sees the plaintext of an encrypted volume, and every key that is needed has its envelope.
+    Encryption,
     /// No assertion of the code itself fails.
     Assertion,
 }
@@ -66,6 +71,8 @@ impl Check {
             Self::Client => "client",
             Self::Store => "store",
             Self::Versions => "versions",
+            Self::Access => "access",
+            Self::Encryption => "encryption",
             Self::Assertion => "assertion",
         }
     }

@@ -13,6 +13,7 @@ use cairn_types::{BLOCK_SIZE, Generation, PoolId, SessionId, SnapId, VolumeId};
 
 use super::{Asked, AttachState, BLOCKS, ClientHost, STATES, WINDOW, parent_of};
 use crate::bus::{Bus, Event, MS};
+use crate::encryption;
 use crate::rng::Rng;
 
 impl ClientHost {
@@ -75,8 +76,8 @@ impl ClientHost {
         self.view = view;
         let older = ready.iter().rev().find(|(of, id)| *of == volume && *id < view);
         self.since = older.map_or(SnapId(0), |(_, id)| *id);
-        let parents = self.lineage.get(&view).into_iter().flatten().map(parent_of).collect::<Vec<_>>();
-        self.inherits = !parents.is_empty();
+        let (key_id, parents) = self.lineage.get(&view).cloned().unwrap_or_default();
+        (self.inherits, self.encrypts) = (!parents.is_empty(), key_id != 0);
         let config = Config {
             session: SessionId(self.session),
             volume,
@@ -87,12 +88,12 @@ impl ClientHost {
             object_size: self.map.pools.get(&pool).map_or(BLOCK_SIZE, |pool| pool.object_size),
             snap_context: SnapId(0),
             view,
-            parents,
+            parents: parents.iter().map(parent_of).collect(),
             read_only: true,
             max_ops: 64,
             max_bytes: 16 << 20,
             max_requests: 64,
-            ciphers: cairn_client_core::Ciphers::default(),
+            ciphers: encryption::ciphers(volume, key_id, &parents),
             timing: Timing { resend: Duration::from_secs(2), ..Timing::default() },
         };
         let mut core = Box::new(Core::new(config, bus.rng.next()));

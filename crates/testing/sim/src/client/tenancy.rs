@@ -5,13 +5,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cairn_proto::meta::Volume;
+use cairn_proto::meta::command::Payload;
 use cairn_types::TraceId;
 
 use super::{Asked, AttachState, ClientHost};
 use crate::bus::Bus;
 use crate::history::History;
 use crate::osd::Directory;
-use crate::tenant::{TenantRequest, TenantResponse, TenantView};
+use crate::tenant::{PRINCIPAL, TenantRequest, TenantResponse, TenantView};
 
 impl ClientHost {
     /// Runs the tenant until it blocks.
@@ -30,9 +31,15 @@ impl ClientHost {
     }
 
     fn carry_out(&mut self, bus: &mut Bus, request: TenantRequest) {
+        let has_tenant_role = self.has_tenant_role();
         let Some(tenant) = &mut self.tenant else { return };
         match (request, &mut self.attach_state) {
-            (TenantRequest::Call(payload), _) => self.caller.call(bus, *payload, Asked::Tenant),
+            (TenantRequest::Call(payload), _) => {
+                let needs_admin =
+                    matches!(*payload, Payload::CreatePool(_) | Payload::ChangePool(_) | Payload::ChangeSecurity(_));
+                let principal = if has_tenant_role && !needs_admin { PRINCIPAL } else { "" };
+                self.caller.call_as(bus, principal, *payload, Asked::Tenant);
+            }
             (TenantRequest::Pulse, _) => tenant.sleeps = true,
             (TenantRequest::Count(what), _) => {
                 bus.stats.sometimes(what);

@@ -16,7 +16,9 @@ use cairn_types::{BLOCK_SIZE, SnapId, VolumeId};
 
 use super::{Mailbox, Outcome, PREFIX, TenantRequest, TenantResponse, TenantView};
 use crate::history::{block_of, value_of};
+use crate::profile::Profile;
 use crate::rng::Rng;
+use crate::security::Security;
 
 pub(super) const BLOCK: u64 = BLOCK_SIZE as u64;
 
@@ -25,6 +27,10 @@ pub(super) struct Owner {
     pub(super) mailbox: Rc<RefCell<Mailbox>>,
     pub(super) rng: Rng,
     node: String,
+    /// It has the role `tenant`.
+    pub(super) has_role: bool,
+    /// It sometimes encrypts its volume with a new key.
+    pub(super) encrypts: bool,
     /// As the metadata service showed it last.
     pub(super) volume: Volume,
     pub(super) generation: u64,
@@ -35,9 +41,21 @@ pub(super) struct Owner {
 }
 
 impl Owner {
-    pub(super) fn new(mailbox: Rc<RefCell<Mailbox>>, rng: Rng, client: usize) -> Self {
-        let node = format!("node{client}");
-        Self { mailbox, rng, node, volume: Volume::default(), generation: 0, blocks: Vec::new(), retired: Vec::new() }
+    pub(super) fn new(mailbox: Rc<RefCell<Mailbox>>, rng: Rng, client: usize, profile: &Profile) -> Self {
+        let (has_role, encrypts) = (profile.security == Security::Enforced, profile.encrypts);
+        // A tenant attaches as a program, and not for a node.
+        let node = if has_role { format!("admin:{PREFIX}") } else { format!("node{client}") };
+        Self {
+            mailbox,
+            rng,
+            node,
+            has_role,
+            encrypts,
+            volume: Volume::default(),
+            generation: 0,
+            blocks: Vec::new(),
+            retired: Vec::new(),
+        }
     }
 
     pub(super) async fn request(&self, request: TenantRequest) -> TenantResponse {
@@ -62,6 +80,11 @@ impl Owner {
 
     pub(super) fn fresh_name(&mut self) -> String {
         format!("{PREFIX}-{:x}", self.rng.next())
+    }
+
+    /// The id of a new data key, or 0.
+    pub(super) fn draw_key(&mut self) -> u64 {
+        if self.encrypts && self.rng.chance(600) { self.rng.next() | 1 } else { 0 }
     }
 
     pub(super) fn by_id(&self) -> Option<VolumeRef> {

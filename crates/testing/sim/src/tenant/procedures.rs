@@ -4,19 +4,21 @@
 use std::collections::BTreeMap;
 
 use cairn_client_core::{ABSENT, IoError, Op, Throttle};
+use cairn_proto::meta::change_security_request::Change;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
 use cairn_proto::meta::{
-    AttachMode, ChangePoolRequest, ChangeVolumeRequest, Completed, CreatePoolRequest, CreateSnapshotRequest,
-    CreateVolumeRequest, DeleteSnapshotRequest, DeleteVolumeRequest, EnterPoolRequest, ErrorCode, MoveVolumeRequest,
-    Pool, ReleaseParentsRequest, ResizeVolumeRequest, SnapshotRef, UndeleteVolumeRequest, VolumeRef, snapshot_ref,
-    volume_ref,
+    AttachMode, ChangePoolRequest, ChangeSecurityRequest, ChangeVolumeRequest, Completed, CreatePoolRequest,
+    CreateSnapshotRequest, CreateVolumeRequest, DeleteSnapshotRequest, DeleteVolumeRequest, EnterPoolRequest,
+    ErrorCode, MoveVolumeRequest, Pool, RekeyVolumeRequest, ReleaseParentsRequest, ResizeVolumeRequest, SnapshotRef,
+    Tenant, UndeleteVolumeRequest, VolumeRef, snapshot_ref, volume_ref,
 };
 use cairn_types::SnapId;
 use cairn_types::map::SnapPhase;
 
 use super::owner::{BLOCK, Owner, put};
-use super::{Outcome, TenantRequest, TenantResponse};
+use super::{Outcome, PREFIX, TenantRequest, TenantResponse};
+use crate::encryption;
 use crate::world::OBJECT_SIZE;
 
 /// The pool that all clients use, and one that only the tenant uses.
@@ -69,6 +71,11 @@ impl Owner {
             ..Pool::default()
         });
         self.call(Payload::CreatePool(CreatePoolRequest { pool, allow_degraded: true, ..Default::default() })).await?;
+        if self.has_role {
+            let tenant = Tenant { name: PREFIX.into(), pools: vec![COMMON.into(), OWN.into()], ..Tenant::default() };
+            let change = Some(Change::SetTenant(tenant));
+            self.call(Payload::ChangeSecurity(ChangeSecurityRequest { change, ..Default::default() })).await?;
+        }
         self.blocks = (0..20).map(|block| block % 3 * block).collect();
         self.create(None).await?;
         self.io(self.blocks.iter().enumerate().map(|(block, value)| put(block, *value)).collect()).await?;
@@ -93,7 +100,7 @@ impl Owner {
             Procedure::Clone => self.continue_in_clone().await,
             Procedure::Grow => self.grow().await,
             Procedure::RollBack => self.roll_back().await,
-            Procedure::Move => self.change_pools().await,
+            Procedure::Move => self.relocate().await,
             Procedure::ReadOnly => self.only_read().await,
             Procedure::Trash => self.trash().await,
             Procedure::Rename => self.rename().await,
@@ -118,7 +125,10 @@ impl Owner {
         let (name, size) = (self.fresh_name(), self.blocks.len() as u64 * BLOCK);
         let pool = if self.rng.chance(700) { COMMON } else { OWN }.into();
         let request = CreateVolumeRequest { name, pool, size, source, retention_s: Some(3600), ..Default::default() };
-        if let Answer::CreateVolume(reply) = self.call(Payload::CreateVolume(request)).await? {
+        let key_id = self.draw_key();
+        let creation =
+            encryption::creation(request, key_id, encryption::key_ids(self.volume.key_id, &self.volume.parents));
+        if let Answer::CreateVolume(reply) = self.call(creation).await? {
             self.volume = reply.volume.unwrap_or_default();
         }
         self.attach(AttachMode::Exclusive, 0).await
@@ -203,16 +213,23 @@ impl Owner {
         Ok(())
     }
 
-    /// Moves the volume to the other pool under the same generation, with writes during the copy.
-    async fn change_pools(&mut self) -> Outcome {
-        let (pool, old) = (if self.volume.pool_name == OWN { COMMON } else { OWN }, self.volume.data_id());
-        let request = MoveVolumeRequest { volume: self.by_id(), pool: pool.into(), ..Default::default() };
-        self.call(Payload::MoveVolume(request)).await?;
-        self.until(|map| map.volumes.get(&old).is_some_and(|fence| fence.moving)).await;
+    /// Moves the volume to the other pool or to a new key under the same generation, with writes during the copy.
+    async fn relocate(&mut self) -> Outcome {
+        let (key_id, old) = (self.draw_key(), self.volume.data_id());
+        let (volume, generation, rekeys) = (self.by_id(), self.generation, key_id != 0);
+        let pool = if (self.volume.pool_name == OWN) == rekeys { OWN } else { COMMON };
+        let switch = if rekeys {
+            let envelope = Some(encryption::envelope(key_id));
+            Payload::RekeyVolume(RekeyVolumeRequest { mutation: None, volume, generation, envelope })
+        } else {
+            let request = MoveVolumeRequest { volume: self.by_id(), pool: pool.into(), ..Default::default() };
+            self.call(Payload::MoveVolume(request)).await?;
+            self.until(|map| map.volumes.get(&old).is_some_and(|fence| fence.moving)).await;
+            Payload::EnterPool(EnterPoolRequest { mutation: None, volume, generation })
+        };
         self.work(None).await?;
         self.request(TenantRequest::Close).await;
-        let request = EnterPoolRequest { mutation: None, volume: self.by_id(), generation: self.generation };
-        if let Answer::EnterPool(reply) = self.call(Payload::EnterPool(request)).await? {
+        if let Answer::EnterPool(reply) = self.call(switch).await? {
             self.volume = reply.volume.unwrap_or_default();
             self.open(self.generation, reply.epoch, SnapId::HEAD).await;
         }
@@ -234,7 +251,8 @@ impl Owner {
             map.volumes.get(&new).is_some_and(|fence| !fence.moving && map.pools[&fence.pool].name == pool)
         })
         .await;
-        self.count("a volume in use moves to another pool").await;
+        self.count(if rekeys { "a volume in use is re-encrypted" } else { "a volume in use moves to another pool" })
+            .await;
         Ok(())
     }
 

@@ -23,6 +23,8 @@ pub(crate) struct Disk {
 }
 
 pub(crate) struct Cluster {
+    /// The caller of the next commands; empty: a plaintext one.
+    pub(crate) principal: String,
     pub(crate) state: MemoryState,
     pub(crate) machine: Machine,
     pub(crate) index: u64,
@@ -40,6 +42,7 @@ impl Cluster {
         let state = MemoryState::default();
         let machine = Machine::open(&state).unwrap();
         Self {
+            principal: String::new(),
             state,
             machine,
             index: 0,
@@ -53,8 +56,12 @@ impl Cluster {
 
     pub(crate) fn new() -> Self {
         let mut cluster = Self::nameless();
-        let init =
-            InitCluster { cluster: Bytes::from_static(b"0123456789abcdef"), min_protocol: 1, cluster_version: 0 };
+        let init = InitCluster {
+            security: None,
+            cluster: Bytes::from_static(b"0123456789abcdef"),
+            min_protocol: 1,
+            cluster_version: 0,
+        };
         cluster.run(Payload::InitCluster(init)).unwrap();
         cluster
     }
@@ -94,6 +101,7 @@ impl Cluster {
             acked_through: acked,
             request_id: "story".into(),
             now_s: self.now_s,
+            principal: self.principal.clone(),
             payload: Some(payload),
         };
         let applied = self.apply(&command.encode_to_vec());

@@ -79,7 +79,6 @@ impl Stand {
             root: self.dir.join("agent"),
             plugin_registry: self.registry(),
             listen: "127.0.0.1:0".parse().expect("an address"),
-            insecure_listen: false,
             tls_certificate: self.dir.join("server.crt"),
             tls_key: self.dir.join("server.key"),
             client_ca: self.dir.join("ca.crt"),

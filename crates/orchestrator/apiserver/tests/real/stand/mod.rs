@@ -93,7 +93,6 @@ impl Server {
         };
         let config = Config {
             listen: "127.0.0.1:0".parse().expect("an address"),
-            insecure_listen: false,
             etcd: etcd.split(',').map(str::to_owned).collect(),
             tls: files("server"),
             token_key: dir.join("tokens.key"),
