@@ -120,10 +120,15 @@ fn etcdctl_is_served_while_the_leader_dies() -> Result<()> {
     let mut cluster = storage()?;
     let status = cluster.cairn_json(&["status"])?;
     let members = status["members"].as_array().context("no members")?;
-    let endpoints: Vec<&str> = members.iter().filter_map(|member| member["address"].as_str()).collect();
+    let addresses = members.iter().filter_map(|member| member["address"].as_str());
+    let endpoints: Vec<String> = addresses.map(|address| format!("https://{address}")).collect();
+    let admin = cluster.credentials("admin");
     let etcdctl = |args: &[&str]| -> Result<String> {
         let mut command = tool("etcdctl")?;
         command.env("ETCDCTL_API", "3").args(["--endpoints", &endpoints.join(","), "--command-timeout=20s"]).args(args);
+        // The members' certificates have no addresses, and etcdctl cannot verify another name.
+        command.arg("--insecure-skip-tls-verify");
+        command.arg("--cert").arg(admin.join("cert.pem")).arg("--key").arg(admin.join("key.pem"));
         capture(&mut command)
     };
     etcdctl(&["put", "greeting", "hello"])?;
