@@ -69,7 +69,7 @@ pub(super) async fn ask(
         let name = ServerName::try_from(SERVER_NAME).expect("a constant that is a name");
         let connector = TlsConnector::from(Arc::new(tls));
         let mut stream = connector.connect(name, stream).await.map_err(|error| tls_failed(endpoint, &error))?;
-        let request = JoinRequest { format: FORMAT, secret: secret.to_vec(), newcomer: host.clone(), enrolment };
+        let request = JoinRequest { format: FORMAT, secret: secret.to_vec(), host: host.clone(), enrolment };
         let failed = |error: std::io::Error| unreachable(error.to_string());
         protocol::write(&mut stream, &request).await.map_err(failed)?;
         let answer: JoinReply = protocol::read(&mut stream, "the first host's join reply").await.map_err(failed)??;

@@ -43,10 +43,10 @@ fn join_message() {
     let keys = json!({"keys": {"node": [4, 1]}, "joined": false, "needs_enforced": true});
     let enrolment = json!({"trust": "node", "mode": "enforced", "certificates": {"node": "PEM"}, "roots": "PEM",
         "serial": 1, "signer": "id", "lifetime_s": 60});
-    let newcomer = json!({"node": "b", "address": "127.0.0.2"});
+    let host = json!({"node": "b", "address": "127.0.0.2"});
     let seeds = [
-        json!({"format": FORMAT, "secret": [1, 2, 3], "newcomer": newcomer}),
-        json!({"format": FORMAT, "secret": [1], "newcomer": newcomer, "enrolment": keys}),
+        json!({"format": FORMAT, "secret": [1, 2, 3], "newcomer": host}),
+        json!({"format": FORMAT, "secret": [1], "newcomer": host, "enrolment": keys}),
         json!({"format": FORMAT, "welcome": {"members": [], "authority": "", "enrolment": enrolment}, "refused": ""}),
         json!({"format": FORMAT, "welcome": welcome, "refused": ""}),
         json!({"format": FORMAT, "welcome": null, "refused": "the token has expired"}),

@@ -42,7 +42,8 @@ pub(super) struct JoinRequest {
     pub(super) format: u32,
     pub(super) secret: Vec<u8>,
     /// The host that asks to join.
-    pub(super) newcomer: JoiningHost,
+    #[serde(rename = "newcomer")] // The key that release 0.1.0 sends and expects.
+    pub(super) host: JoiningHost,
     /// Absent from a release without mutual TLS, and when a host is readdressed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) enrolment: Option<EnrolmentRequest>,

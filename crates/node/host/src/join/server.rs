@@ -97,7 +97,7 @@ async fn receive(
             return Err(std::io::Error::other(unsupported));
         }
     };
-    let host = request.newcomer.clone();
+    let host = request.host.clone();
     let user = stream.get_ref().1.peer_certificates().and_then(|chain| renewal::user_of(chain.first()?));
     let outcome = answer(&*locked_layout.lock().await, &request, user.as_deref()).await;
     let result = match &outcome {
@@ -115,7 +115,7 @@ async fn receive(
 /// `user`: the name in the client's certificate, if it has presented one.
 async fn answer(layout: &Layout, request: &JoinRequest, user: Option<&str>) -> Result<Admission, String> {
     let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being removed")?;
-    let host = &request.newcomer;
+    let host = &request.host;
     let registered = match Invitations::load(layout).map_err(refusal_text)?.conflicts_with(host) {
         true => renewal::registered_addresses(layout, &cluster).await,
         false => [].into(),
