@@ -141,8 +141,8 @@ impl Calls {
             return Err(error.with_remedy("nothing was unmounted; use the handle that the volume was staged with"));
         }
         tracing::warn!(
-            %error,
-            "not detaching a volume: the request's volume handle has its id, but may belong to another Cairn cluster"
+            %volume, %error,
+            "cleaning up the path, but keeping the volume attached: the request may name a volume of another Cairn cluster"
         );
         Ok(None)
     }
