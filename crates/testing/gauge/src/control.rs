@@ -51,7 +51,9 @@ enum Part {
 pub(crate) async fn run(options: &Options) -> Result<()> {
     interrupt::install()?;
     let storage_only = !options.parts.contains(&Part::Claims);
-    let mut cluster = Cluster::up(UpOptions { storage_only, osd_size: Some("16Gi"), ..UpOptions::default() })?;
+    // Without TLS, like the etcd and the Ceph that it is compared with.
+    let up = UpOptions { storage_only, plaintext: true, osd_size: Some("16Gi"), ..UpOptions::default() };
+    let mut cluster = Cluster::up(up)?;
     let file: Value = serde_json::from_slice(&std::fs::read(cluster.dir().join("cluster.json"))?)?;
     let members = file["members"].as_array().context("the cluster's file lists no members")?;
     let members: Vec<String> = members.iter().filter_map(|one| Some(one["address"].as_str()?.to_owned())).collect();
