@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use cairn_keys::Provider;
 use cairn_types::map::{FailureDomain, UnknownFailureDomain};
-use cairn_units::{LargestUnit, parse_seconds, parse_size};
+use cairn_units::{parse_count, parse_duration_in, parse_period, parse_rate};
 
 /// The parameters of a StorageClass.
 const KNOWN: &str =
@@ -147,11 +147,13 @@ impl Changes {
                 _ if lifted && name == "iops" => parsed.iops = Some(0),
                 _ if lifted && name == "bandwidth" => parsed.bandwidth = Some(0),
                 _ if lifted && name == "burst" => parsed.burst_s = Some(0),
-                "iops" => parsed.iops = Some(value.parse().map_err(|_| wrong("a number of operations per second"))?),
-                "bandwidth" => {
-                    parsed.bandwidth = Some(parse_size(value).map_err(|_| wrong("bytes per second (50Mi)"))?);
+                "iops" => {
+                    parsed.iops = Some(parse_count(value).ok_or_else(|| wrong("a number of operations per second"))?)
                 }
-                "burst" => parsed.burst_s = Some(value.parse().map_err(|_| wrong("a number of seconds"))?),
+                "bandwidth" => {
+                    parsed.bandwidth = Some(parse_rate(value).map_err(|_| wrong("bytes per second (50Mi)"))?);
+                }
+                "burst" => parsed.burst_s = Some(burst(value).ok_or_else(|| wrong("a number of seconds"))?),
                 name if parsed.placement.take(name, value)? => {}
                 // external-resizer may add the names of the claim and the PersistentVolume.
                 name if name.starts_with(KUBERNETES) => {}
@@ -196,7 +198,12 @@ impl Parameters {
 
 /// Seconds: `24h`, `7d`, `90s`; `0` needs no unit.
 fn period(value: &str) -> Result<u64, ParameterError> {
-    parse_seconds(value, LargestUnit::Day).ok_or_else(|| ParameterError::Retention(value.to_owned()))
+    parse_period(value).map_err(|_| ParameterError::Retention(value.to_owned()))
+}
+
+/// Seconds: `10` or `1m30s`.
+fn burst(value: &str) -> Option<u32> {
+    parse_duration_in(value, std::time::Duration::from_secs(1)).ok()?.try_into().ok()
 }
 
 fn sector_size(value: &str) -> Result<u32, ParameterError> {
@@ -295,10 +302,12 @@ mod tests {
     #[test]
     fn a_time_has_a_unit() {
         let parsed = |value| parse(&[("deleteRetention", value)]).map(|parameters| parameters.retention_s);
-        for (value, seconds) in [("0", 0), ("0h", 0), ("90s", 90), ("15m", 900), ("24h", 86_400), ("7d", 604_800)] {
+        for (value, seconds) in
+            [("0", 0), ("0h", 0), ("90s", 90), ("15m", 900), ("24H", 86_400), ("1w", 604_800), ("1h30m", 5400)]
+        {
             assert_eq!(parsed(value), Ok(Some(seconds)), "{value}");
         }
-        for wrong in ["", "24", "h", "1.5h", "-1h", "1w", "99999999999999999999d", "1h "] {
+        for wrong in ["", "24", "h", "1.5s", "-1h", "1M", "99999999999999999999d", "1h30"] {
             assert!(parsed(wrong).unwrap_err().contains("(24h)"), "{wrong}");
         }
     }
@@ -318,7 +327,13 @@ mod tests {
         let refused = |name: &str, value: &str, words: &str| assert_eq!(parse(&[(name, value)]).unwrap_err(), words);
         refused("size", "1", &format!("the mutable parameter `size` is unknown; known are: {MUTABLE}"));
         refused("size", "none", &format!("the mutable parameter `size` is unknown; known are: {MUTABLE}"));
-        refused("iops", "1k", "the mutable parameter `iops` is `1k`; write a number of operations per second, or none");
+        let spelled = Changes { iops: Some(1500), bandwidth: Some(3 << 29), burst_s: Some(90), ..Changes::default() };
+        assert_eq!(parse(&[("iops", "1.5k"), ("bandwidth", "1.5Gi/s"), ("burst", "1m30s")]), Ok(spelled));
+        refused(
+            "iops",
+            "1.5",
+            "the mutable parameter `iops` is `1.5`; write a number of operations per second, or none",
+        );
         refused(
             "bandwidth",
             "fast",

@@ -511,9 +511,10 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
 rules:
-  - {apiGroups: [""], resources: [secrets], resourceNames: [cairn-ca], verbs: [get, update]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [cairn-ca, cairn-prometheus], verbs: [get, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-roots], verbs: [get, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-cluster], verbs: [get]}
+  - {apiGroups: [monitoring.coreos.com], resources: [podmonitors], resourceNames: [cairn], verbs: [get, patch]}
   # RBAC cannot limit creation to one name.
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [create]}
 ---
@@ -823,7 +824,7 @@ spec:
             - --take-over
             - --status-socket=/run/cairn-attach-status.sock
             - --host-netns=/host/proc/1/ns/net
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -835,6 +836,8 @@ spec:
             - {name: CAIRN_CREDENTIALS, value: /credentials}
             - {name: CAIRN_ENROL_TOKEN, value: /enrol/token}
             - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
+          ports:
+            - {name: metrics, containerPort: 7490}
           # Ready once it serves this node's volumes and can make block devices; the pod's events say why it is not. The
           # status socket is in the container's own filesystem, so the old pod cannot answer for the new one.
           startupProbe:
@@ -950,7 +953,7 @@ spec:
             - --attach=/run/cairn/attach.sock
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -963,6 +966,7 @@ spec:
             - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: healthz, containerPort: 9808}
+            - {name: metrics, containerPort: 7490}
           readinessProbe:
             httpGet: {path: /readyz, port: healthz}
             periodSeconds: 3
@@ -1087,7 +1091,7 @@ spec:
             - --rack=@/place/rack
             # For a cluster whose security is not enforced.
             - --insecure-listen
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -1103,6 +1107,7 @@ spec:
             - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: osd-0, containerPort: 7410}
+            - {name: metrics-0, containerPort: 7490}
           startupProbe:
             exec: {command: [cairn, ready, osd]}
             periodSeconds: 5
@@ -1231,7 +1236,7 @@ spec:
             - --endpoint=/dev/shm/csi.sock
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
           volumeMounts:
             - {name: enrol, mountPath: /enrol, readOnly: true}
           env:
@@ -1242,6 +1247,7 @@ spec:
             - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: healthz, containerPort: 9808}
+            - {name: metrics, containerPort: 7490}
           readinessProbe:
             httpGet: {path: /readyz, port: healthz}
             periodSeconds: 3
@@ -1378,7 +1384,7 @@ spec:
             - --leader-elect=$(POD_NAME)
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
             - --node-recovery=true
             - --restart-pods=true
           env:
@@ -1393,6 +1399,7 @@ spec:
             - {name: enrol, mountPath: /enrol, readOnly: true}
           ports:
             - {name: healthz, containerPort: 9808}
+            - {name: metrics, containerPort: 7490}
           readinessProbe:
             httpGet: {path: /readyz, port: healthz}
             periodSeconds: 2
@@ -1496,7 +1503,7 @@ spec:
             - --credentials=$(CAIRN_POD_CREDENTIALS)/meta
             # For a cluster whose security is not enforced. No value tells that: an upgraded cluster keeps its mode.
             - --insecure-listen
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -1508,6 +1515,7 @@ spec:
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-1.cairn-meta:7400,cairn-meta-2.cairn-meta:7400,cairn-meta-clients:7400"
           ports:
             - {name: meta, containerPort: 7400}
+            - {name: metrics, containerPort: 7490}
           # An upgrade stops the next member only once this one votes again.
           startupProbe:
             exec: {command: [cairn, ready, meta]}

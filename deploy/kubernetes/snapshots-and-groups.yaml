@@ -154,7 +154,7 @@ spec:
             - --endpoint=/dev/shm/csi.sock
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
           volumeMounts:
             - {name: enrol, mountPath: /enrol, readOnly: true}
           env:
@@ -165,6 +165,7 @@ spec:
             - {name: CAIRN_ENROL_ROOTS, value: /enrol/ca.pem}
           ports:
             - {name: healthz, containerPort: 9808}
+            - {name: metrics, containerPort: 7490}
           readinessProbe:
             httpGet: {path: /readyz, port: healthz}
             periodSeconds: 3

@@ -8,6 +8,7 @@
 mod binary;
 mod client;
 mod cluster;
+mod dashboard;
 mod fio;
 mod fsx;
 pub mod golden;
@@ -27,6 +28,7 @@ mod target;
 pub use binary::{binary, choose_binary, chosen_binary};
 pub use client::beside_a_client;
 pub use cluster::{Cluster, UpOptions};
+pub use dashboard::{Dashboard, Response};
 pub use fio::Verifier;
 pub use fsx::Fsx;
 pub use hosts::{Hosts, SMALL_DISK, Signal};

@@ -38,13 +38,22 @@ const RENDERED: &[(&str, &str, &[&str])] = &[
         "Limits that claims can change to, for Kubernetes 1.34 and later",
         &["--set=volumeAttributesClasses.enabled=true", "--show-only=templates/attributes-classes.yaml"],
     ),
+    (
+        "monitoring.yaml",
+        "Lets a Prometheus of the Prometheus Operator, in the namespace `monitoring`, scrape Cairn",
+        &["--set=monitoring.enabled=true,monitoring.podMonitor.enabled=true", "--show-only=templates/monitoring.yaml"],
+    ),
 ];
+/// Files of `deploy/monitoring` that the chart includes. Helm reads nothing outside a chart, so it has copies.
+const COPIED: [&str; 2] = ["alerts.yaml", "grafana.json"];
+const ALL_MONITORING: &str =
+    "--set=monitoring.enabled=true,monitoring.podMonitor.enabled=true,monitoring.prometheusRule.enabled=true";
 const NO_SNAPSHOTS: &str = "--set=snapshots.enabled=false";
 const NO_CLASSES: &str = "--set=volumeAttributesClasses.enabled=false";
 
 #[derive(Args, Default)]
 pub(crate) struct Options {
-    /// Regenerate the plain manifests instead of comparing them.
+    /// Regenerate the plain manifests and the chart's copies of the monitoring files instead of comparing them.
     #[arg(long)]
     write: bool,
     /// Use this helm instead of the one on the PATH or in the user's cache.
@@ -62,19 +71,29 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 }
 
 fn with(helm: &Path, write: bool) -> Result<()> {
-    show(Command::new(helm).args(["lint", "--strict", "--quiet", CHART]).current_dir(root()))?;
+    for name in COPIED {
+        let source = root().join("deploy/monitoring").join(name);
+        let text = std::fs::read_to_string(&source).with_context(|| format!("cannot read {}", source.display()))?;
+        generated(&format!("{CHART}/files/{name}"), &text, write)?;
+    }
+    for flags in [&[][..], &[ALL_MONITORING]] {
+        show(Command::new(helm).args(["lint", "--strict", "--quiet", CHART]).args(flags).current_dir(root()))?;
+    }
     for (name, about, flags) in RENDERED {
-        let file = root().join("deploy/kubernetes").join(name);
-        let text = render(helm, about, flags)?;
-        if write {
-            std::fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
-        } else if std::fs::read_to_string(&file).unwrap_or_default() != text {
-            bail!(
-                "deploy/kubernetes/{name} differs from the chart's output; regenerate it with `cargo xtask chart --write`"
-            );
-        }
+        generated(&format!("deploy/kubernetes/{name}"), &render(helm, about, flags)?, write)?;
     }
     println!("the chart passed linting, and the {} plain manifests match its output", RENDERED.len());
+    Ok(())
+}
+
+/// Writes a generated file, or checks that it is current.
+fn generated(path: &str, text: &str, write: bool) -> Result<()> {
+    let file = root().join(path);
+    if write {
+        std::fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
+    } else if std::fs::read_to_string(&file).unwrap_or_default() != text {
+        bail!("{path} differs from its source; regenerate it with `cargo xtask chart --write`");
+    }
     Ok(())
 }
 

@@ -55,7 +55,14 @@ const TEST: &[Package] = &[
     Package { name: "man-db", shown_by: &["/usr/bin/man"], purpose: "renders the package's man pages" },
     Package { name: "systemd", shown_by: &["/usr/bin/systemd-analyze"], purpose: "checks the package's unit" },
     Package { name: "qemu-utils", shown_by: &["/usr/bin/qemu-img"], purpose: "drives the NBD server" },
+    Package { name: PROMETHEUS, shown_by: &["/usr/bin/prometheus"], purpose: "tests the alerts and the Grafana board" },
+    Package { name: "curl", shown_by: &["/usr/bin/curl"], purpose: "reads metrics, and queries Prometheus" },
+    Package { name: "chromium", shown_by: &["/usr/bin/chromium"], purpose: "loads the dashboard's pages" },
+    Package { name: "openssl", shown_by: &["/usr/bin/openssl"], purpose: "makes a certificate for the dashboard" },
 ];
+
+/// Its package would start a server on port 9090, now and at every boot.
+const PROMETHEUS: &str = "prometheus";
 
 /// Only where csi-sanity has to be built.
 pub(crate) const GO: Package = Package { name: "golang-go", shown_by: &["/usr/bin/go"], purpose: "builds csi-sanity" };
@@ -99,12 +106,25 @@ pub(crate) fn install(wanted: &[&Package]) -> Result<()> {
     cairn_tests::run(Command::new("apt-get").args(["update", "-qq"]).env("DEBIAN_FRONTEND", "noninteractive"))
         .context("apt-get cannot reach the package lists; check the network and /etc/apt")?;
     let names = missing.iter().map(|package| package.name);
-    cairn_tests::run(
-        Command::new("apt-get")
-            .args(["install", "-y", "-qq", "--no-install-recommends"])
-            .args(names)
-            .env("DEBIAN_FRONTEND", "noninteractive"),
-    )
+    let mut apt = Command::new("apt-get");
+    apt.args(["install", "-y", "-qq", "--no-install-recommends"]).env("DEBIAN_FRONTEND", "noninteractive");
+    let mut install = || cairn_tests::run(apt.args(names.clone()));
+    if names.clone().any(|name| name == PROMETHEUS) { without_service(PROMETHEUS, install) } else { install() }
+}
+
+/// Installs a package whose service must not run, now or after a boot.
+fn without_service(name: &str, install: impl FnOnce() -> Result<()>) -> Result<()> {
+    let run = |program: &str, args: &[&str]| cairn_tests::run(Command::new(program).args(args));
+    if !Path::new("/run/systemd/system").exists() {
+        install()?;
+        run("invoke-rc.d", &["--quiet", name, "stop"])?;
+        return run("update-rc.d", &[name, "disable"]);
+    }
+    // The package's scripts start no unit that is masked.
+    run("systemctl", &["mask", "--runtime", name])?;
+    let installed = install();
+    run("systemctl", &["unmask", "--runtime", name])?;
+    installed.and_then(|()| run("systemctl", &["disable", "--now", name]))
 }
 
 fn is_there(package: &Package) -> bool {

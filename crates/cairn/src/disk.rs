@@ -54,9 +54,9 @@ pub(crate) fn run(options: Disk) -> Outcome {
         return Ok(());
     };
     let slots::Added { slot, formatted, replaces } = slots::add(&options.slots_dir, &device, slot.as_deref(), dry_run)?;
-    if options.output == Format::Json {
+    if options.output.is_structured() {
         let device = device.to_string_lossy();
-        output::json(
+        options.output.print(
             &json!({"device": device, "slot": slot, "formatted": formatted, "replaces": replaces, "dry_run": dry_run}),
         );
         return Ok(());
@@ -84,7 +84,7 @@ fn list(overview: &Overview, format: Format) {
         State::Unread | State::Unreadable(_) => "unreadable",
     };
     let ids = |device: &Device| device.stable_names().map(|name| name.display().to_string()).collect::<Vec<_>>();
-    if format == Format::Json {
+    if format.is_structured() {
         let disk = |device: &Device| {
             json!({
                 "device": device.path().to_string_lossy(), "ids": ids(device), "size": device.size,
@@ -92,7 +92,7 @@ fn list(overview: &Overview, format: Format) {
                 "content": content(device), "osd_uuid": device.osd(), "slot": slot_of(device),
             })
         };
-        output::json(&json!({"disks": overview.devices.iter().map(disk).collect::<Vec<_>>(), "waiting": waiting}));
+        format.print(&json!({"disks": overview.devices.iter().map(disk).collect::<Vec<_>>(), "waiting": waiting}));
         return;
     }
     let row = |device: &Device| {
@@ -104,10 +104,14 @@ fn list(overview: &Overview, format: Format) {
             slot_of(device).unwrap_or_default().to_owned(),
             device.model.clone(),
             ids(device).into_iter().min().unwrap_or_default(),
+            output::or_dash(&device.serial),
+            output::or_dash(&device.wwid),
+            output::or_dash(device.osd().map(|uuid| uuid.to_string()).unwrap_or_default()),
         ]
     };
-    output::table(
+    format.table(
         &["DEVICE", "SIZE", "ROTATIONAL", "CONTENT", "SLOT", "MODEL", "ID"],
+        &["SERIAL", "WWID", "OSD UUID"],
         overview.devices.iter().map(row),
     );
     if !waiting.is_empty() {

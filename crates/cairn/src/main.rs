@@ -3,7 +3,10 @@
 #![forbid(unsafe_code)]
 
 mod admin;
+mod dashboard;
 mod disk;
+mod doctor;
+mod duration;
 mod example;
 mod explain;
 mod failure;
@@ -22,15 +25,19 @@ mod roles;
 mod security;
 mod size;
 mod start;
+mod support_bundle;
 mod systemd;
+mod top;
 mod up;
 mod upgrade;
+mod usage;
+mod version;
 mod wait;
 
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::admin::{
     Gc, GroupVerb, HealthVerb, KeyFile, KeyVerb, MetaVerb, NodeVerb, OsdVerb, PgVerb, PoolVerb, SnapshotVerb, Target,
@@ -49,7 +56,8 @@ pub(crate) const DEFAULT_DIR: &str = "/var/lib/cairn";
     name = "cairn",
     version = env!("CAIRN_VERSION"),
     about = "Distributed block storage for clusters",
-    max_term_width = 100,
+    max_term_width = usage::help::MAX_WIDTH,
+    mut_subcommands = usage::aliases::add,
     after_help =
         "Exit codes: 0 success, 1 refused or failed, 2 usage error, 3 cluster unreachable, 4 not found, 5 unhealthy, \
          6 timed out."
@@ -98,6 +106,18 @@ enum Verb {
         #[command(flatten)]
         target: Target,
     },
+    /// Show raw space by device class, and each pool's provisioned and available space.
+    Df(Target),
+    /// Show the version of this binary and, if it answers, of the cluster.
+    Version(version::Version),
+    /// Show live IOPS, throughput and latency by volume, claim or OSD.
+    Top(top::Top),
+    /// Serve a read-only web dashboard, and print its login link.
+    Dashboard(dashboard::Dashboard),
+    /// Check that this host can run Cairn, and say what to fix.
+    Doctor(doctor::Doctor),
+    /// Collect logs, maps and health into one file, without secrets.
+    SupportBundle(support_bundle::SupportBundle),
     /// Manage volumes.
     Volume {
         #[command(subcommand)]
@@ -239,7 +259,7 @@ enum Verb {
 }
 
 fn main() -> ExitCode {
-    match if plugin::is_invoked() { plugin::run() } else { run(Cli::parse().verb).map(|()| 0) } {
+    match if plugin::is_invoked() { plugin::run() } else { run(parse()).map(|()| 0) } {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             cairn_host::logs::report_fatal_error(&failure.message);
@@ -248,6 +268,19 @@ fn main() -> ExitCode {
             ExitCode::from(failure.code as u8)
         }
     }
+}
+
+/// Exits after printing help or a usage error.
+fn parse() -> Verb {
+    let mut cli = usage::help::grouped(Cli::command());
+    let matches = cli.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(|error| {
+        let args: Vec<String> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
+        usage::tips::add(error, "cairn", &args).exit()
+    });
+    for warning in usage::bare_sizes::warnings(&cli, &matches) {
+        let _ = writeln!(std::io::stderr(), "{warning}");
+    }
+    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut cli).exit()).verb
 }
 
 fn run(verb: Verb) -> Outcome {
@@ -318,6 +351,12 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Upgrade { verb, target } => upgrade::run(verb, &target).await,
         Verb::Status { wait, target } => admin::status(&target, wait).await,
         Verb::Health { verb, target } => admin::health(verb, &target).await,
+        Verb::Df(target) => admin::df(&target).await,
+        Verb::Version(options) => version::run(options).await,
+        Verb::Top(options) => top::run(options).await,
+        Verb::Dashboard(options) => dashboard::run(options).await,
+        Verb::Doctor(options) => doctor::run(options).await,
+        Verb::SupportBundle(options) => support_bundle::run(options).await,
         Verb::Volume { verb, target, keys } => admin::volume(verb, &target, &keys).await,
         Verb::Key { verb, target } => admin::key(verb, &target).await,
         Verb::Snapshot { verb, target } => admin::snapshot(verb, &target).await,

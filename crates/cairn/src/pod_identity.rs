@@ -9,6 +9,7 @@ mod member;
 mod objects;
 mod plan;
 mod review;
+mod scraper;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,18 +56,19 @@ pub(crate) async fn run(verb: PodIdentity) -> Outcome {
     }
 }
 
-/// If this member runs in the chart's pod: lets it enrol other pods, and keeps the Secret, the ConfigMap and the pod's admin
+/// If this member runs in the chart's pod: lets it enrol other pods, and keeps the Secrets, the ConfigMap and the pod's admin
 /// credential current until the process ends.
 pub(crate) async fn serve_pods(config: &mut cairn_meta::Config) {
     let Some(credentials) = config.credentials.clone().filter(|_| std::env::var_os(MEMBER_ENV).is_some()) else {
         return;
     };
     let start = async {
-        let member = Arc::new(Member::of_pod(&config.dir)?.using(credentials));
+        let member = Arc::new(Member::of_pod(&config.dir)?.using(Arc::clone(&credentials)));
         tokio::spawn(Arc::clone(&member).keep_admin_current());
         // It acknowledges each policy, for which a CA rotation waits.
         tokio::spawn(renewal::keep_renewed(config.peers.clone(), Arc::clone(&member.admin), None));
         let client = Client::try_default().await?;
+        tokio::spawn(scraper::keep_current(credentials, client.clone()));
         tokio::spawn(member.keep_objects_current(client.clone()));
         Ok::<_, Failure>(client)
     };

@@ -30,10 +30,7 @@ fn render() -> String {
     page += &paragraph("This page lists every command of `cairn`. `cairn COMMAND --help` prints the same text.");
     page += &paragraph(&format!("Commands: {}.", links.join(", ")));
     page += &paragraph(&sentence(cli.get_after_help()));
-    page += &paragraph(
-        "A size is a number of bytes with an optional binary (`Ki`, `Mi`, `Gi`, `Ti`) or decimal (`k`, `M`, `G`, `T`) \
-         suffix.",
-    );
+    page += &paragraph("[The command line](cli.md#sizes-and-durations) describes how sizes and durations are written.");
     page += "## Common options\n\n";
     page += &paragraph("Each command below names the common options that it accepts.");
     page += TABLE_HEAD;

@@ -164,8 +164,8 @@ pub(crate) struct Keeper {
     /// Unix socket to listen on. If a keeper listens there already, this one takes over from it.
     #[arg(long)]
     socket: PathBuf,
-    /// Seconds to wait after SIGTERM for another keeper to take over the file descriptors.
-    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    /// How long to wait after SIGTERM for another keeper to take over the file descriptors.
+    #[arg(long, value_name = "DURATION", default_value_t = 0, value_parser = crate::duration::timeout)]
     handover_timeout: u64,
 }
 
@@ -238,7 +238,7 @@ pub(crate) struct Csi {
     #[arg(long, value_name = "ADDRESS")]
     health: Option<std::net::SocketAddr>,
     /// Interval at which the node service trims each mounted filesystem, such as 12h or 7d; 0 turns it off.
-    #[arg(long, env = "CAIRN_TRIM_INTERVAL", default_value = "24h", value_parser = trim_interval)]
+    #[arg(long, env = "CAIRN_TRIM_INTERVAL", default_value = "24h", value_parser = crate::duration::seconds)]
     trim_interval: u64,
     /// Key file, or mounted Secret, for encrypted volumes whose StorageClass names no Secret. It is read on each use.
     #[arg(long, env = "CAIRN_KEY_FILE", value_name = "PATH")]
@@ -247,11 +247,6 @@ pub(crate) struct Csi {
     /// undo a failed filesystem repair.
     #[arg(long, env = "CAIRN_NODE_CREDENTIALS", value_name = "DIR")]
     node_credentials: Option<PathBuf>,
-}
-
-fn trim_interval(text: &str) -> Result<u64, String> {
-    cairn_units::parse_seconds(text, cairn_units::LargestUnit::Week)
-        .ok_or_else(|| format!("`{text}` is not a duration; write one such as 12h or 7d, or 0 to turn trimming off"))
 }
 
 /// Values of `cairn csi --mode`.
@@ -409,7 +404,8 @@ fn keeper(flags: Keeper) -> Outcome {
         std::thread::spawn(move || {
             let page = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let served = page.map_err(|error| error.to_string()).and_then(|page| {
-                let metrics = cairn_metrics::Metrics::new("keeper");
+                let metrics =
+                    cairn_metrics::Metrics::of_daemon("keeper", env!("CAIRN_VERSION"), access.credentials.clone());
                 page.block_on(metrics.serve(listen, access, CancellationToken::new()))
                     .map_err(|error| error.to_string())
             });

@@ -141,8 +141,9 @@ impl Calls {
             return Err(error.with_remedy("nothing was unmounted; use the handle that the volume was staged with"));
         }
         tracing::warn!(
-            %volume, %error,
-            "cleaning up the path, but keeping the volume attached: the request may name a volume of another Cairn cluster"
+            %volume, path = %path.display(), %error,
+            "request may be for another Cairn cluster: unmounting the path, but not detaching this node's volume with the same \
+             id; if no pod uses that volume, run `cairn volume detach` for it on this node"
         );
         Ok(None)
     }

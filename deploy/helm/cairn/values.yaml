@@ -158,5 +158,30 @@ networkPolicy:
   # Admit only Cairn's own pods to Cairn's ports. This works only if the network plugin enforces NetworkPolicies.
   enabled: true
 
+# See docs/operating/monitoring.md. Changing these values restarts no pod.
+monitoring:
+  # Creates the Secret cairn-prometheus with a viewer's certificate, admits Prometheus to the metrics ports, and creates
+  # the objects below. The cluster's security must not be off.
+  enabled: false
+  # The namespace from which the NetworkPolicy admits scrapes. Empty: from anywhere. They need the certificate anyway.
+  prometheusNamespace: monitoring
+  # Labels by which your Prometheus selects PodMonitors and PrometheusRules, such as {release: kube-prometheus-stack}.
+  labels: {}
+  podMonitor:
+    # null: on if the cluster has the Prometheus Operator's CRD.
+    enabled: null
+    interval: 15s
+  prometheusRule:
+    # null: on if the cluster has the Prometheus Operator's CRD.
+    enabled: null
+    # The URL of Cairn's docs/ directory, for the alerts' runbook links. Empty: they are paths in the source tree.
+    docsUrl: ""
+  # A ConfigMap with the board, for Grafana's dashboard sidecar.
+  grafana:
+    enabled: true
+    # By default Cairn's.
+    namespace: ""
+    labels: {grafana_dashboard: "1"}
+
 # For plain manifests, which have no `--create-namespace`.
 createNamespace: false

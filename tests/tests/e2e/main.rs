@@ -1,14 +1,18 @@
 //! End-to-end tests. Each one starts a cluster of real processes and needs root.
 
 mod access;
+mod activity;
 mod attached;
 mod claim_changes;
 mod claim_copies;
+mod cli_habits;
 mod copies;
 mod csi_addons;
 mod custom_kinds;
+mod dashboard;
 mod deployments;
 mod devices;
+mod diagnostics;
 mod disk_slots;
 mod drain;
 mod driver;
@@ -27,6 +31,7 @@ mod imports;
 mod jobs;
 mod kubectl;
 mod members;
+mod monitoring;
 mod nodes;
 mod orchestrator;
 mod orchestrator_figures;

@@ -85,7 +85,7 @@ fn what_is_in_the_trash_comes_back_or_goes_for_good() -> Result<()> {
     cairn(&["volume", "label", "d", "team-", "tier=gold"])?;
     assert_eq!(names(&["volume", "ls", "-l", "team=db"])?, ["a", "b"]);
     let would = capture(&mut cluster.cairn(&["volume", "rm", "a", "--dry-run"]))?;
-    assert!(would.contains("to the trash, for 1 h"), "{would}");
+    assert!(would.contains("to the trash, for 1h"), "{would}");
     for name in ["a", "b"] {
         cairn(&["volume", "delete", name])?;
     }

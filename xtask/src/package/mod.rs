@@ -15,8 +15,11 @@ use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 
 /// Files of the checkout, their places in the package, and their modes.
-const FILES: [(&str, &str, u32); 5] = [
+const FILES: [(&str, &str, u32); 8] = [
     ("deploy/systemd/cairn.service", "lib/systemd/system/cairn.service", 0o644),
+    ("deploy/monitoring/alerts.yaml", "usr/share/cairn/monitoring/alerts.yaml", 0o644),
+    ("deploy/monitoring/grafana.json", "usr/share/cairn/monitoring/grafana.json", 0o644),
+    ("deploy/monitoring/prometheus.yaml", "usr/share/cairn/monitoring/prometheus.yaml", 0o644),
     ("LICENSE", "usr/share/doc/cairn/copyright", 0o644),
     ("deploy/debian/postinst", "DEBIAN/postinst", 0o755),
     ("deploy/debian/prerm", "DEBIAN/prerm", 0o755),

@@ -39,8 +39,8 @@ pub(crate) async fn run(options: Gc) -> Outcome {
         false => 0,
     };
     match options.target.output {
-        Format::Json => output::json(&found.to_json(&map, removing)),
-        Format::Table => found.print(&map, removing),
+        Format::Json | Format::Yaml => options.target.output.print(&found.to_json(&map, removing)),
+        Format::Table | Format::Wide => found.print(&map, removing),
     }
     if options.dry_run || options.yes || found.orphans == 0 {
         return Ok(());

@@ -19,7 +19,7 @@ pub(crate) enum GroupVerb {
     Create {
         /// Group name, unique among snapshot groups. Each snapshot is named NAME.VOLUME.
         name: String,
-        /// Volume to include, by name or `id:NUMBER`; give the flag once per volume.
+        /// Volume to include, by name, `id:NUMBER` or `pvc/NAMESPACE/NAME`; give the flag once per volume.
         #[arg(long = "volume", required_unless_present = "volume_group")]
         volumes: Vec<String>,
         /// Include all volumes of this volume group, by name or `id:NUMBER`.
@@ -50,7 +50,7 @@ pub(crate) async fn run(verb: GroupVerb, target: &Target) -> Outcome {
     let client = target.connect()?.0;
     match verb {
         GroupVerb::Create { name, volumes, volume_group, no_freeze } => {
-            let volumes = volumes.iter().map(|volume| volume::reference(volume)).collect::<Result<_, _>>()?;
+            let volumes = volume::references(&client, &volumes).await?;
             let volume_group = volume_group.as_deref().map(volume_group::reference).transpose()?;
             let labels = Default::default();
             let group = Some(meta::CreateSnapshotGroupRequest { mutation: None, name, volumes, labels, volume_group });
@@ -70,8 +70,8 @@ async fn create(client: &MetaClient, request: meta::CreateSnapshotGroupV2Request
     let reply = client.create_snapshot_group_v2(request).await?;
     let group = reply.group.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no snapshot group"))?;
     group.snapshots.iter().for_each(snapshot::warn_if_not_frozen);
-    if format == Format::Json {
-        output::json(&to_json(&group));
+    if format.is_structured() {
+        format.print(&to_json(&group));
         return Ok(());
     }
     let verb = if reply.existed { "exists already" } else { "taken" };
@@ -137,21 +137,28 @@ fn to_json(group: &meta::SnapshotGroup) -> Value {
 }
 
 fn list(groups: &[meta::SnapshotGroup], format: Format) -> Outcome {
-    if format == Format::Json {
-        output::json(&groups.iter().map(to_json).collect::<Vec<_>>());
+    if format.is_structured() {
+        format.print(&groups.iter().map(to_json).collect::<Vec<_>>());
         return Ok(());
     }
     let rows = groups.iter().map(|group| {
         let volumes: Vec<&str> = group.snapshots.iter().map(|snapshot| snapshot.volume_name.as_str()).collect();
-        vec![group.name.clone(), group.id.to_string(), volumes.join(",")]
+        let bytes = group.snapshots.iter().map(|snapshot| snapshot.size).sum();
+        vec![
+            group.name.clone(),
+            group.id.to_string(),
+            volumes.join(","),
+            size::show(bytes),
+            output::time(group.created_at_s),
+        ]
     });
-    output::table(&["GROUP", "ID", "VOLUMES"], rows);
+    format.table(&["GROUP", "ID", "VOLUMES"], &["SIZE", "CREATED"], rows);
     Ok(())
 }
 
 fn info(group: &meta::SnapshotGroup, handle: Handle, format: Format) -> Outcome {
-    if format == Format::Json {
-        output::json(&volume::with_handle(to_json(group), handle));
+    if format.is_structured() {
+        format.print(&volume::with_handle(to_json(group), handle));
         return Ok(());
     }
     println!("name        {}", group.name);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::Target;
 use super::volume::find;
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::output::Format;
 
 /// Where wrapping keys come from. The file is read only when an encrypted volume needs it.
 #[derive(Args, Clone, Default)]
@@ -32,7 +32,6 @@ pub(crate) enum KeyVerb {
         file: PathBuf,
     },
     /// List encrypted volumes, including deleted ones, with the wrapping key versions that they need.
-    #[command(alias = "list")]
     Ls,
     /// Wrap the data keys of all encrypted volumes with the current wrapping key. No data is rewritten.
     Rotate {
@@ -114,8 +113,12 @@ pub(crate) async fn run(verb: KeyVerb, target: &Target) -> Outcome {
         KeyVerb::Generate { file } => {
             let version = cairn_keys::add_key(&file)?;
             match target.output {
-                Format::Json => output::json(&json!({"file": file.to_string_lossy(), "version": version})),
-                Format::Table => println!("key-{version} added to {}; keep a copy outside the cluster", file.display()),
+                Format::Json | Format::Yaml => {
+                    target.output.print(&json!({"file": file.to_string_lossy(), "version": version}))
+                }
+                Format::Table | Format::Wide => {
+                    println!("key-{version} added to {}; keep a copy outside the cluster", file.display())
+                }
             }
             Ok(())
         }
@@ -144,8 +147,8 @@ pub(super) async fn rotate_volume(
     }
     let rotated = keys.load(&format!("volume {name} is encrypted"))?.rotate(client, volume.data_id(), to).await?;
     match format {
-        Format::Json => output::json(&to_json(&rotated)),
-        Format::Table => println!("volume {name} now needs {}", wrapping_keys(&rotated)),
+        Format::Json | Format::Yaml => format.print(&to_json(&rotated)),
+        Format::Table | Format::Wide => println!("volume {name} now needs {}", wrapping_keys(&rotated)),
     }
     Ok(())
 }
@@ -205,10 +208,13 @@ fn to_json(keys: &meta::VolumeKeys) -> Value {
 fn print(volumes: &[meta::VolumeKeys], format: Format) {
     let row = |keys: &meta::VolumeKeys| {
         let state = if keys.deleted { "deleted" } else { "live" };
-        vec![keys.name.clone(), keys.volume.to_string(), state.to_owned(), wrapping_keys(keys)]
+        let data_keys: Vec<String> = keys.envelopes.iter().map(|one| KeyId(one.key_id).to_string()).collect();
+        vec![keys.name.clone(), keys.volume.to_string(), state.to_owned(), wrapping_keys(keys), data_keys.join(" ")]
     };
     match format {
-        Format::Json => output::json(&volumes.iter().map(to_json).collect::<Vec<_>>()),
-        Format::Table => output::table(&["VOLUME", "ID", "STATE", "WRAPPING KEYS"], volumes.iter().map(row)),
+        Format::Json | Format::Yaml => format.print(&volumes.iter().map(to_json).collect::<Vec<_>>()),
+        Format::Table | Format::Wide => {
+            format.table(&["VOLUME", "ID", "STATE", "WRAPPING KEYS"], &["DATA KEYS"], volumes.iter().map(row))
+        }
     }
 }

@@ -1,33 +1,48 @@
 //! Flags for a volume's I/O limits and trash retention. A limit is a number or `none`.
 
 use cairn_proto::meta;
+pub(crate) use cairn_view::volume::limits as shown;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::pg::parse_period;
-use crate::size;
+use crate::{duration, size};
 
 /// Limits and retention of a volume. An omitted flag leaves its value unchanged.
 #[derive(Args, Clone, Copy, Default)]
 pub(crate) struct Limits {
-    /// Maximum reads, writes and discards per second for each client that attaches the volume; `none` for no limit.
+    /// Maximum reads, writes and discards per second for each client that attaches the volume, such as 500 or 10k;
+    /// `none` for no limit.
     #[arg(long, value_name = "N|none", value_parser = count)]
     iops: Option<u64>,
     /// Maximum bytes per second, reads and writes combined, such as 50Mi; `none` for no limit.
-    #[arg(long, value_name = "SIZE|none", value_parser = bytes)]
+    #[arg(long, value_name = "SIZE|none", value_parser = rate)]
     bandwidth: Option<u64>,
-    /// Seconds of unused --iops and --bandwidth that an idle volume may save for a burst; `none` for no bursts.
-    #[arg(long, value_name = "SECONDS|none", value_parser = seconds)]
+    /// How much unused --iops and --bandwidth an idle volume may save for a burst, such as 10s; `none` for no bursts.
+    #[arg(long, value_name = "DURATION|none", value_parser = seconds)]
     burst: Option<u32>,
     /// How long the volume stays in the trash after deletion, such as 24h; `0` skips the trash. By default the pool's
     /// retention applies.
-    #[arg(long, value_name = "TIME", value_parser = parse_period)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
     retention: Option<u64>,
 }
 
 impl Limits {
     pub(crate) fn is_empty(&self) -> bool {
         matches!(self, Self { iops: None, bandwidth: None, burst: None, retention: None })
+    }
+
+    /// What `volume` now has of the settings that these flags change, as in "volume NAME ...".
+    pub(crate) fn confirmation(&self, volume: &meta::Volume) -> Vec<String> {
+        let are_given = self.iops.is_some() || self.bandwidth.is_some() || self.burst.is_some();
+        let limits = are_given.then(|| match shown(volume.limits.as_ref()) {
+            limits if limits.is_empty() => "has no limits".to_owned(),
+            limits => format!("is limited to {limits}"),
+        });
+        let retention = self.retention.and(volume.retention_s).map(|seconds| match seconds {
+            0 => "has no retention, so it skips the trash".to_owned(),
+            seconds => format!("has a retention of {} in the trash", duration::show(seconds)),
+        });
+        limits.into_iter().chain(retention).collect()
     }
 
     /// Applies the flags to a create request.
@@ -48,12 +63,15 @@ impl Limits {
 
 /// `none` is 0: no limit.
 fn or_none<T: Default>(text: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<T, String> {
-    if text == "none" { Ok(T::default()) } else { parse(text) }
+    if text.eq_ignore_ascii_case("none") { Ok(T::default()) } else { parse(text) }
 }
 
 /// A number, or `none`.
 pub(crate) fn count(text: &str) -> Result<u64, String> {
-    or_none(text, |text| text.parse().map_err(|_| format!("`{text}` is not a number; write one, or none")))
+    or_none(text, |text| {
+        cairn_units::parse_count(text)
+            .ok_or_else(|| format!("`{text}` is not a whole number; write one (500, 10k), or none"))
+    })
 }
 
 /// A size, or `none`.
@@ -61,17 +79,15 @@ pub(crate) fn bytes(text: &str) -> Result<u64, String> {
     or_none(text, |text| size::parse(text).map_err(|error| format!("{error}, or none")))
 }
 
-fn seconds(text: &str) -> Result<u32, String> {
-    or_none(text, |text| text.parse().map_err(|_| format!("`{text}` is not a number of seconds; write one, or none")))
+fn rate(text: &str) -> Result<u64, String> {
+    or_none(text, |text| cairn_units::parse_rate(text).map_err(|error| format!("{error}, or none")))
 }
 
-/// Formats the limits on one line; empty if there are none.
-pub(crate) fn shown(limits: Option<&meta::VolumeLimits>) -> String {
-    let limits = limits.copied().unwrap_or_default();
-    let iops = (limits.iops > 0).then(|| format!("{} IOPS", limits.iops));
-    let bandwidth = (limits.bandwidth > 0).then(|| format!("{}/s", size::show(limits.bandwidth)));
-    let burst = (limits.burst_s > 0).then(|| format!("bursts of {} s", limits.burst_s));
-    [iops, bandwidth, burst].into_iter().flatten().collect::<Vec<_>>().join(", ")
+fn seconds(text: &str) -> Result<u32, String> {
+    or_none(text, |text| {
+        let seconds = duration::timeout(text).map_err(|error| format!("{error}, or none"))?;
+        seconds.try_into().map_err(|_| format!("`{text}` is too long; write a shorter duration, or none"))
+    })
 }
 
 pub(crate) fn to_json(limits: Option<&meta::VolumeLimits>) -> Value {
@@ -87,8 +103,8 @@ mod tests {
     fn a_limit_is_a_number_or_none() {
         assert_eq!((count("100"), count("none"), count("0")), (Ok(100), Ok(0), Ok(0)));
         assert_eq!((bytes("50Mi"), bytes("none")), (Ok(50 << 20), Ok(0)));
-        assert_eq!(seconds("none"), Ok(0));
-        for wrong in ["", "None", "-1", "1.5"] {
+        assert_eq!((seconds("None"), seconds("5"), seconds("1m30s")), (Ok(0), Ok(5), Ok(90)));
+        for wrong in ["", "no", "-1", "1.5"] {
             assert!(count(wrong).unwrap_err().ends_with("or none"), "{wrong}");
             assert!(bytes(wrong).unwrap_err().ends_with("or none"), "{wrong}");
             assert!(seconds(wrong).unwrap_err().ends_with("or none"), "{wrong}");

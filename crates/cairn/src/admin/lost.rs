@@ -9,7 +9,7 @@ use super::Target;
 use super::moving::names;
 use super::pg::age;
 use crate::failure::Outcome;
-use crate::output::{self, Format};
+use crate::output;
 
 /// The consequences, printed whenever a PG loses data.
 const CONSEQUENCES: &str = "
@@ -21,9 +21,9 @@ pub(crate) async fn run(ids: Vec<u32>, yes: bool, target: &Target) -> Outcome {
     let metadata = target.connect()?;
     let change = Some(Change::Lose(LoseOsds { ids: ids.clone() }));
     let reply = if yes { metadata.change(change, false).await? } else { metadata.plan(change, false).await? };
-    if target.output == Format::Json {
+    if target.output.is_structured() {
         let groups = reply.rescues.iter().map(rescue_json).collect::<Vec<_>>();
-        output::json(&json!({ "lost": ids, "done": yes, "placement_groups": groups }));
+        target.output.print(&json!({ "lost": ids, "done": yes, "placement_groups": groups }));
         return Ok(());
     }
     println!("{}: {}", if yes { "declared lost" } else { "would be declared lost" }, names(&ids));

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 /// `NAMESPACE/NAME` of a claim. A bare `NAME` is in the namespace `default`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Claim {
-    namespace: String,
-    name: String,
+    pub(super) namespace: String,
+    pub(super) name: String,
 }
 
 /// Parses `--pvc`.
@@ -82,7 +82,7 @@ fn objects(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: bool) -> [
 }
 
 fn document(object: &Value) -> String {
-    format!("---\n{}", serde_yaml_ng::to_string(object).expect("JSON is YAML"))
+    format!("---\n{}", crate::output::yaml::document(object))
 }
 
 #[cfg(test)]

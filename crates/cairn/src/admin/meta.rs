@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use super::meta_local::{self, LocalHost};
 use super::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
 
 /// Timeout for each chunk of a backup stream.
 const BACKUP_CHUNK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
@@ -152,10 +151,11 @@ pub(crate) async fn run(verb: MetaVerb) -> Outcome {
 
 async fn list(target: &Target) -> Outcome {
     let status = target.connect()?.at_leader().await?;
-    if target.output == Format::Json {
-        output::json(&status.members.iter().map(|m| to_json(m, status.leader_id)).collect::<Vec<_>>());
+    if target.output.is_structured() {
+        target.output.print(&status.members.iter().map(|m| to_json(m, status.leader_id)).collect::<Vec<_>>());
         return Ok(());
     }
+    let newest = status.members.iter().map(|m| m.matched).max().unwrap_or(0);
     let rows = status.members.iter().map(|m| {
         let role = match (m.id == status.leader_id, m.learner) {
             (true, _) => "leads".to_owned(),
@@ -169,9 +169,10 @@ async fn list(target: &Target) -> Outcome {
         };
         let reachable = if m.healthy { "yes" } else { "no" };
         let log = if m.matched == 0 { "-".to_owned() } else { m.matched.to_string() };
-        vec![m.id.to_string(), m.address.clone(), role, reachable.to_owned(), log, becomes]
+        let lag = if m.matched == 0 { "-".to_owned() } else { newest.saturating_sub(m.matched).to_string() };
+        vec![m.id.to_string(), m.address.clone(), role, reachable.to_owned(), log, becomes, lag]
     });
-    output::table(&["MEMBER", "ADDRESS", "ROLE", "REACHABLE", "LOG", "NEXT"], rows);
+    target.output.table(&["MEMBER", "ADDRESS", "ROLE", "REACHABLE", "LOG", "NEXT"], &["ENTRIES BEHIND"], rows);
     if status.leader_id == status.member_id && !status.settled {
         println!(
             "a majority has not applied the latest membership change yet; until then, the cluster cannot survive the \
@@ -221,7 +222,7 @@ async fn begin(target: &Target, address: Option<String>, mut add: meta::AddMembe
     let start = here.start(id, add.address)?;
     meta_local::wait_for(&metadata, &start, id, add.stay_learner).await?;
     meta_local::follow(target).await?;
-    if target.output == Format::Table {
+    if !target.output.is_structured() {
         println!("member {id} {}", if add.stay_learner { "learns" } else { "votes" });
     }
     Ok(())
@@ -231,10 +232,10 @@ async fn change(target: &Target, change: Change, dry_run: bool) -> Result<meta::
     let metadata = target.connect()?;
     let request = meta::ChangeMemberRequest { mutation: None, dry_run, change: Some(change) };
     let reply = metadata.0.change_member(request).await?;
-    if target.output == Format::Json {
+    if target.output.is_structured() {
         let members: Vec<Value> = reply.members.iter().map(|m| to_json(m, 0)).collect();
         let id = reply.member.as_ref().map_or(0, |m| m.id);
-        output::json(&json!({"dry_run": dry_run, "member": id, "did": reply.words, "members": members}));
+        target.output.print(&json!({"dry_run": dry_run, "member": id, "did": reply.words, "members": members}));
     } else {
         println!("{}{}", if dry_run { "would do: " } else { "" }, reply.words);
     }
@@ -242,7 +243,7 @@ async fn change(target: &Target, change: Change, dry_run: bool) -> Result<meta::
 }
 
 fn next_step(reply: &meta::ChangeMemberReply, dry_run: bool, target: &Target) {
-    let Some(member) = reply.member.as_ref().filter(|_| !dry_run && target.output == Format::Table) else { return };
+    let Some(member) = reply.member.as_ref().filter(|_| !dry_run && !target.output.is_structured()) else { return };
     let others: Vec<&str> =
         reply.members.iter().filter(|m| !m.learner && m.id != member.replaces).map(|m| m.address.as_str()).collect();
     println!("start it on its host: cairn meta --dir DIR --listen {} --join {}", member.address, others.join(","));
@@ -250,8 +251,8 @@ fn next_step(reply: &meta::ChangeMemberReply, dry_run: bool, target: &Target) {
 
 async fn backup(file: &std::path::Path, target: &Target) -> Outcome {
     let (bytes, records, index) = target.connect()?.write_backup(file).await?;
-    if target.output == Format::Json {
-        output::json(&json!({"file": file, "bytes": bytes, "records": records, "index": index}));
+    if target.output.is_structured() {
+        target.output.print(&json!({"file": file, "bytes": bytes, "records": records, "index": index}));
     } else {
         let shown = crate::size::show(bytes);
         println!("{}: {records} records in {shown}, everything through log entry {index}", file.display());

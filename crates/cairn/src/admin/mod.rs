@@ -1,5 +1,7 @@
 //! The admin commands, and the options and metadata client that they share.
 
+pub(crate) mod claims;
+mod df;
 mod gc;
 mod group;
 pub(crate) mod ids;
@@ -41,6 +43,7 @@ use crate::failure::{Code, Failure};
 use crate::output::Format;
 use crate::security::credentials;
 
+pub(crate) use df::run as df;
 pub(crate) use gc::{Gc, run as gc};
 pub(crate) use group::{GroupVerb, run as snapshot_group};
 pub(crate) use key::{KeyFile, KeyVerb, run as key};
@@ -50,7 +53,7 @@ pub(crate) use osd::{OsdVerb, run as osd};
 pub(crate) use pg::{PgVerb, run as pg};
 pub(crate) use pool::{PoolVerb, run as pool};
 pub(crate) use snapshot::{SnapshotVerb, run as snapshot};
-pub(crate) use status::local::explain as explain_outage;
+pub(crate) use status::local::{add_failing_daemons, explain as explain_outage};
 pub(crate) use status::{HealthVerb, health, status};
 pub(crate) use tenant::{TenantVerb, run as tenant};
 pub(crate) use transfer::bench::{Bench, run as bench};
@@ -68,11 +71,11 @@ pub(crate) struct Target {
     pub(crate) dir: PathBuf,
     /// Metadata members as host:port, separated by commas. By default those of the cluster in --dir.
     #[arg(long, env = "CAIRN_META", value_delimiter = ',', global = true)]
-    meta: Vec<String>,
+    pub(crate) meta: Vec<String>,
     /// Directory with a credential from `cairn security issue`. By default that of the administrator of the host in --dir.
     #[arg(long, env = cairn_identity::CREDENTIALS_ENV, value_name = "DIR", global = true)]
     #[arg(value_parser = credentials::directory_parser())]
-    credentials: Option<PathBuf>,
+    pub(crate) credentials: Option<PathBuf>,
     /// Output format.
     #[arg(short, long, default_value = "table", global = true)]
     pub(crate) output: Format,
@@ -82,6 +85,14 @@ impl Target {
     /// For commands that declare these options themselves.
     pub(crate) fn new(dir: PathBuf, meta: Vec<String>, credentials: Option<PathBuf>, output: Format) -> Self {
         Self { dir, meta, credentials, output }
+    }
+
+    /// The flags that select this cluster in another command; none for the defaults. They are not quoted.
+    pub(crate) fn flags(&self) -> Vec<String> {
+        let dir = (self.dir.as_os_str() != crate::DEFAULT_DIR).then(|| format!("--dir={}", self.dir.display()));
+        let meta = (!self.meta.is_empty()).then(|| format!("--meta={}", self.meta.join(",")));
+        let own = credentials::named(self.credentials.as_deref()).map(|dir| format!("--credentials={}", dir.display()));
+        [dir, meta, own].into_iter().flatten().collect()
     }
 
     /// The members from `--meta`, or else from this host's `cluster.json`.

@@ -8,6 +8,8 @@ use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::{self, ChangePlacementReply, ChangePlacementRequest, PgMove};
 use cairn_types::PgId;
 use cairn_types::map::WEIGHT_ONE;
+use cairn_view::progress::Progress;
+pub(crate) use cairn_view::text::duration as format_duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
@@ -33,8 +35,8 @@ pub(crate) struct MoveArgs {
     /// Wait until all data has moved, and show progress.
     #[arg(long, visible_alias = "watch", conflicts_with = "dry_run")]
     pub(crate) wait: bool,
-    /// With --wait: stop waiting after this many seconds (exit code 6). The data keeps moving.
-    #[arg(long, requires = "wait")]
+    /// With --wait: stop waiting after this long, such as 90s or 1h30m (exit code 6). The data keeps moving.
+    #[arg(long, value_name = "DURATION", requires = "wait", value_parser = crate::duration::timeout)]
     pub(crate) timeout: Option<u64>,
     /// Proceed even if a pool could then not place all its copies. Those copies stay where they are until it can.
     #[arg(long)]
@@ -78,27 +80,27 @@ pub(crate) struct PlacementChange {
 /// Applies the change, or with `--dry-run` shows its plan.
 pub(crate) async fn apply_change(placement_change: PlacementChange, move_args: &MoveArgs) -> Outcome {
     let metadata = move_args.target.connect()?;
-    let json = move_args.target.output == Format::Json;
+    let format = move_args.target.output;
     let begun = Instant::now();
     if move_args.dry_run || placement_change.change.is_none() {
         let plan = metadata.plan(placement_change.change.clone(), move_args.force).await?;
         if !move_args.wait {
-            return shown(&placement_change.would, &plan, json, None);
+            return shown(&placement_change.would, &plan, format, None);
         }
     } else {
         metadata.change(placement_change.change.clone(), move_args.force).await?;
     }
     let plan = metadata.plan(None, false).await?;
     if !move_args.wait {
-        return shown(&placement_change.done, &plan, json, None);
+        return shown(&placement_change.done, &plan, format, None);
     }
-    if !json {
+    if !format.is_structured() {
         println!("{}", placement_change.done);
     }
     wait(&metadata, &placement_change, &plan, move_args.timeout.map(Duration::from_secs)).await?;
     let after = metadata.plan(None, false).await?;
-    if json {
-        return shown(&placement_change.done, &after, true, Some(begun.elapsed()));
+    if format.is_structured() {
+        return shown(&placement_change.done, &after, format, Some(begun.elapsed()));
     }
     println!("moved: {} copied in {}", size::show(plan.bytes), format_duration(begun.elapsed().as_secs()));
     if let Some(osd) = placement_change.empties {
@@ -121,9 +123,9 @@ impl Metadata {
 
 // -------------------------------------------------------------------------------------------------------------- output
 
-fn shown(head: &str, plan: &ChangePlacementReply, json: bool, took: Option<Duration>) -> Outcome {
-    if json {
-        output::json(&plan_json(head, plan, took));
+fn shown(head: &str, plan: &ChangePlacementReply, format: Format, took: Option<Duration>) -> Outcome {
+    if format.is_structured() {
+        format.print(&plan_json(head, plan, took));
         return Ok(());
     }
     println!("{head}");
@@ -198,62 +200,7 @@ fn plan_json(head: &str, plan: &ChangePlacementReply, took: Option<Duration>) ->
     })
 }
 
-/// Formats a duration for display.
-pub(crate) fn format_duration(seconds: u64) -> String {
-    match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
-        (h @ 72.., ..) => format!("{} days", h / 24),
-        (0, 0, s) => format!("{s} s"),
-        (0, m, s) => format!("{m} min {s} s"),
-        (h, m, _) => format!("{h} h {m} min"),
-    }
-}
-
 // ------------------------------------------------------------------------------------------------------------ waiting
-
-/// The result of one poll.
-struct Progress {
-    groups: usize,
-    bytes: u64,
-    /// PGs that pending splits will create.
-    to_come: u32,
-    done: bool,
-}
-
-impl Progress {
-    fn of(plan: &ChangePlacementReply, empties: Option<u32>) -> Self {
-        let concerns = |one: &&PgMove| empties.is_none_or(|osd| one.from.contains(&osd));
-        let left: Vec<&PgMove> = plan.moves.iter().filter(concerns).collect();
-        let to_come = if empties.is_none() { plan.to_come } else { 0 };
-        let bytes = left.iter().map(|one| one.bytes).sum();
-        Self { groups: left.len(), bytes, to_come, done: left.is_empty() && to_come == 0 }
-    }
-
-    /// Estimated seconds left, from the progress so far.
-    fn eta(&self, first: &Self, since: Duration) -> Option<u64> {
-        let (made, left) = match first.bytes > self.bytes {
-            true => (first.bytes - self.bytes, self.bytes),
-            false => (first.groups.saturating_sub(self.groups) as u64, self.groups as u64),
-        };
-        (made > 0).then(|| (since.as_secs_f64() * left as f64 / made as f64) as u64)
-    }
-
-    fn words(&self, first: &Self, since: Duration) -> String {
-        let groups = first.groups.max(self.groups);
-        let eta = self.eta(first, since).map_or(String::new(), |eta| format!(", about {} to go", format_duration(eta)));
-        let copied = size::show(first.bytes.saturating_sub(self.bytes));
-        if self.to_come > 0 {
-            return format!(
-                "{} placement groups still to be created by splits, {} to be moved",
-                self.to_come, self.groups
-            );
-        }
-        format!(
-            "{} of {groups} placement groups moved, about {copied} of {}{eta}",
-            groups - self.groups,
-            size::show(first.bytes)
-        )
-    }
-}
 
 async fn wait(
     metadata: &Metadata,
@@ -319,12 +266,12 @@ pub(crate) async fn change_settings(request: meta::ChangeSettingsRequest, target
         ("noin", settings.noin.to_string()),
         ("nobalance", settings.nobalance.to_string()),
         ("noautoscale", settings.noautoscale.to_string()),
-        ("down-out-after", format_duration(settings.down_out_s.into())),
+        ("down-out-after", crate::duration::show(settings.down_out_s.into())),
         ("backfills", settings.backfills.to_string()),
         ("client-latency", format!("{} ms", settings.client_latency_ms)),
     ];
-    if target.output == Format::Json {
-        output::json(&json!({
+    if target.output.is_structured() {
+        target.output.print(&json!({
             "noout": settings.noout, "norebalance": settings.norebalance, "noin": settings.noin,
             "nobalance": settings.nobalance,
             "noautoscale": settings.noautoscale, "down_out_s": settings.down_out_s, "backfills": settings.backfills,
@@ -346,18 +293,5 @@ mod tests {
         assert!(osd_number("three").unwrap_err().contains("osd-3"));
         assert_eq!((weight("1"), weight("0.5")), (Ok(65536), Ok(32768)));
         assert!(["0", "-1", "heavy", "NaN"].iter().all(|wrong| weight(wrong).is_err()));
-    }
-
-    #[test]
-    fn progress_counts_what_concerns_the_verb_and_says_how_long() {
-        let one = |from: u32, to: u32, bytes| PgMove { from: vec![from], to: vec![to], bytes, ..PgMove::default() };
-        let plan = |moves| ChangePlacementReply { moves, ..ChangePlacementReply::default() };
-        let first = Progress::of(&plan(vec![one(1, 2, 600), one(1, 3, 200), one(4, 3, 5000)]), Some(1));
-        assert_eq!((first.groups, first.bytes, first.done), (2, 800, false));
-        let now = Progress::of(&plan(vec![one(1, 3, 200), one(4, 3, 5000)]), Some(1));
-        assert_eq!(now.eta(&first, Duration::from_secs(30)), Some(10));
-        assert!(now.words(&first, Duration::from_secs(30)).contains("1 of 2 placement groups moved"));
-        assert!(Progress::of(&plan(vec![one(4, 3, 5000)]), Some(1)).done);
-        assert!(!Progress::of(&plan(vec![one(4, 3, 5000)]), None).done);
     }
 }

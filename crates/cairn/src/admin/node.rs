@@ -46,29 +46,31 @@ pub(crate) async fn run(verb: NodeVerb, target: &Target) -> Outcome {
 }
 
 fn fences(fences: &[meta::NetworkFence], format: Format) -> Outcome {
-    if format == Format::Json {
+    if format.is_structured() {
         let one =
             |fence: &meta::NetworkFence| json!({"network": fence.cidr, "since_s": fence.since_s, "nodes": fence.nodes});
-        output::json(&fences.iter().map(one).collect::<Vec<_>>());
+        format.print(&fences.iter().map(one).collect::<Vec<_>>());
         return Ok(());
     }
-    let rows = fences.iter().map(|fence| vec![fence.cidr.clone(), fence.nodes.join(" ")]);
-    output::table(&["FENCED NETWORK", "NODES"], rows);
+    let rows = fences.iter().map(|fence| vec![fence.cidr.clone(), fence.nodes.join(" "), output::time(fence.since_s)]);
+    format.table(&["FENCED NETWORK", "NODES"], &["SINCE"], rows);
     Ok(())
 }
 
 async fn list(client: &MetaClient, format: Format) -> Outcome {
     let nodes = client.list_nodes(meta::ListNodesRequest {}).await?.nodes;
-    if format == Format::Json {
-        output::json(&nodes.iter().map(to_json).collect::<Vec<_>>());
+    if format.is_structured() {
+        format.print(&nodes.iter().map(to_json).collect::<Vec<_>>());
         return Ok(());
     }
     let rows = nodes.iter().map(|node| {
         let osds: Vec<String> = node.osds.iter().map(|id| format!("osd-{id}")).collect();
         let attached = format!("{} of {}", node.attached_volumes, node.max_volumes);
-        vec![node.name.clone(), attached, osds.join(" "), node.fenced_by.clone()]
+        let place = node.location.clone().unwrap_or_default();
+        let wide = [place.zone, place.rack, node.addresses.join(" ")].map(output::or_dash);
+        [node.name.clone(), attached, osds.join(" "), node.fenced_by.clone()].into_iter().chain(wide).collect()
     });
-    output::table(&["NODE", "ATTACHED VOLUMES", "OSDS", "FENCED BY"], rows);
+    format.table(&["NODE", "ATTACHED VOLUMES", "OSDS", "FENCED BY"], &["ZONE", "RACK", "ADDRESSES"], rows);
     Ok(())
 }
 

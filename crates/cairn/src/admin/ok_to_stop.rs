@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::Target;
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::output::Format;
 
 pub(super) async fn run(mut ids: Vec<u32>, target: &Target) -> Outcome {
     ids.sort_unstable();
@@ -19,16 +19,20 @@ pub(super) async fn run(mut ids: Vec<u32>, target: &Target) -> Outcome {
     let short = below_min_size(&map, &osds);
     let names = osds.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     match target.output {
-        Format::Json => {
+        Format::Json | Format::Yaml => {
             let pg = |ShortPg { pg, pool, remaining, min_size, .. }: &ShortPg| {
                 let pg = pg.to_string();
                 json!({"pg": pg, "pool": pool, "remaining": remaining, "min_size": min_size})
             };
             let pgs: Vec<_> = short.iter().map(pg).collect();
-            output::json(&json!({"ok_to_stop": short.is_empty(), "osds": ids, "epoch": map.epoch.0, "pgs": pgs}));
+            target
+                .output
+                .print(&json!({"ok_to_stop": short.is_empty(), "osds": ids, "epoch": map.epoch.0, "pgs": pgs}));
         }
-        Format::Table if short.is_empty() => println!("ok to stop {names}: every PG stays at or above min_size"),
-        Format::Table => {}
+        Format::Table | Format::Wide if short.is_empty() => {
+            println!("ok to stop {names}: every PG stays at or above min_size")
+        }
+        Format::Table | Format::Wide => {}
     }
     if short.is_empty() {
         return Ok(());

@@ -7,6 +7,7 @@ use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::{BalancePgs, ChangeSettingsRequest, DropOsd, PlaceOsd, ReplaceOsd};
 use cairn_types::OsdId;
 use cairn_types::map::{ClusterMap, Osd, WEIGHT_ONE};
+use cairn_view::osd::{by_host, state, weight};
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
@@ -14,8 +15,8 @@ use super::moving::{self, MoveArgs, PlacementChange, osd_number, weight as parse
 use super::{Target, lost, ok_to_stop, verify};
 use crate::failure::{Code, Failure, Outcome};
 use crate::form::{OsdCreate, create_osd, forget_disk};
-use crate::output::{self, Format};
-use crate::size;
+use crate::output::Format;
+use crate::{duration, size};
 
 /// Subcommands of `cairn osd`.
 #[derive(Subcommand)]
@@ -140,8 +141,8 @@ pub(crate) enum OsdVerb {
         /// The flag or value to set.
         #[arg(value_enum)]
         name: Option<Setting>,
-        /// New value of down-out-after (seconds), backfills (count) or client-latency (milliseconds).
-        value: Option<u32>,
+        /// New value of down-out-after (10m, or seconds), backfills (count) or client-latency (20ms, or milliseconds).
+        value: Option<String>,
         #[command(flatten)]
         target: Target,
     },
@@ -177,6 +178,16 @@ pub(crate) enum Setting {
 }
 
 impl Setting {
+    /// The value in the unit of this setting.
+    fn parse(self, text: &str) -> Result<u32, String> {
+        let value = match self {
+            Self::DownOutAfter => duration::timeout(text).map_err(|error| error.to_string())?,
+            Self::ClientLatency => duration::millis(text).map_err(|error| error.to_string())?,
+            _ => text.parse().map_err(|_| format!("`{text}` is not a number; write one, or no value for a flag"))?,
+        };
+        value.try_into().map_err(|_| format!("`{text}` is too large; write a smaller value"))
+    }
+
     fn request(self, on: bool, value: Option<u32>) -> Result<ChangeSettingsRequest, Failure> {
         let mut request = ChangeSettingsRequest::default();
         let (flag, number) = match self {
@@ -219,15 +230,15 @@ pub(crate) async fn run(verb: OsdVerb) -> Outcome {
         OsdVerb::Ls(target) => {
             let map = target.connect()?.map().await?;
             match target.output {
-                Format::Json => output::json(&map.osds.values().map(to_json).collect::<Vec<_>>()),
-                Format::Table => list(&map),
+                Format::Json | Format::Yaml => target.output.print(&map.osds.values().map(to_json).collect::<Vec<_>>()),
+                Format::Table | Format::Wide => list(&map, target.output),
             }
         }
         OsdVerb::Tree(target) => {
             let map = target.connect()?.map().await?;
             match target.output {
-                Format::Json => output::json(&tree_json(&map)),
-                Format::Table => tree(&map),
+                Format::Json | Format::Yaml => target.output.print(&tree_json(&map)),
+                Format::Table | Format::Wide => tree(&map),
             }
         }
         OsdVerb::Scrub { id, scrub_args, target } => return super::pg::scrub_osd(id, &scrub_args, &target).await,
@@ -237,6 +248,8 @@ pub(crate) async fn run(verb: OsdVerb) -> Outcome {
             return moving::change_settings(ChangeSettingsRequest::default(), &target).await;
         }
         OsdVerb::Set { name: Some(name), value, target } => {
+            let usage = |message| clap::Error::raw(clap::error::ErrorKind::InvalidValue, format!("{message}\n"));
+            let value = value.map(|text| name.parse(&text).unwrap_or_else(|message| usage(message).exit()));
             return moving::change_settings(name.request(true, value)?, &target).await;
         }
         OsdVerb::Unset { name, target } => return moving::change_settings(name.request(false, None)?, &target).await,
@@ -325,15 +338,11 @@ fn to_json(osd: &Osd) -> Value {
     })
 }
 
-fn weight(osd: &Osd) -> f64 {
-    f64::from(osd.weight) / f64::from(WEIGHT_ONE)
-}
-
-fn state(osd: &Osd) -> String {
-    format!("{}, {}", if osd.up { "up" } else { "down" }, if osd.placed { "in" } else { "out" })
-}
-
-fn list(map: &ClusterMap) {
+fn list(map: &ClusterMap, format: Format) {
+    let mut pgs = BTreeMap::<OsdId, usize>::new();
+    for osd in map.pgs.values().flat_map(|pg| &pg.acting) {
+        *pgs.entry(*osd).or_default() += 1;
+    }
     let rows = map.osds.values().map(|osd| {
         vec![
             osd.id.to_string(),
@@ -343,20 +352,15 @@ fn list(map: &ClusterMap) {
             format!("{:.4}", weight(osd)),
             format!("{} of {}", size::show(osd.used), size::show(osd.capacity)),
             osd.addresses.join(" "),
+            size::percent(osd.used, osd.capacity),
+            pgs.get(&osd.id).unwrap_or(&0).to_string(),
+            osd.location.zone.clone(),
+            osd.location.rack.clone(),
+            osd.uuid.to_string(),
         ]
     });
-    output::table(&["OSD", "STATE", "HOST", "CLASS", "WEIGHT", "USED", "ADDRESS"], rows);
-}
-
-type Hosts<'a> = BTreeMap<(&'a str, &'a str, &'a str), Vec<&'a Osd>>;
-
-fn by_host(map: &ClusterMap) -> Hosts<'_> {
-    let mut hosts = Hosts::new();
-    for osd in map.osds.values() {
-        let place = (osd.location.zone.as_str(), osd.location.rack.as_str(), osd.location.host.as_str());
-        hosts.entry(place).or_default().push(osd);
-    }
-    hosts
+    let heading = ["OSD", "STATE", "HOST", "CLASS", "WEIGHT", "USED", "ADDRESS"];
+    format.table(&heading, &["USED%", "PGS", "ZONE", "RACK", "UUID"], rows);
 }
 
 fn tree(map: &ClusterMap) {

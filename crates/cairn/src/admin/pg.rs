@@ -7,13 +7,14 @@ use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
 use cairn_types::map::{ClusterMap, PgConfig};
 use cairn_types::{OsdId, PgId, PoolId};
-use cairn_units::{LargestUnit, parse_seconds};
+use cairn_view::pg::state;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::Target;
+use crate::duration;
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::output::{Format, or_dash};
 
 /// Subcommands of `cairn pg`.
 #[derive(Subcommand)]
@@ -41,10 +42,10 @@ pub(crate) enum PgVerb {
     /// Set the schedule of automatic scrubs. Without options, show it.
     Schedule {
         /// Interval between light scrubs of each placement group, such as 12h or 1d; 0 restores the default.
-        #[arg(long, value_parser = parse_period)]
+        #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
         light: Option<u64>,
         /// Interval between deep scrubs of each placement group, such as 7d or 4w; 0 restores the default.
-        #[arg(long, value_parser = parse_period)]
+        #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
         deep: Option<u64>,
         /// Stop starting automatic scrubs.
         #[arg(long, conflicts_with = "resume")]
@@ -70,7 +71,7 @@ pub(crate) async fn run(verb: PgVerb, target: &Target) -> Outcome {
     let metadata = target.connect()?;
     match verb {
         PgVerb::Ls { pool } => list(&metadata.0, &metadata.map().await?, pool.as_deref(), target).await,
-        PgVerb::Query { pg } => query(&metadata.0, &metadata.map().await?, pg).await,
+        PgVerb::Query { pg } => query(&metadata.0, &metadata.map().await?, pg, target.output).await,
         PgVerb::Scrub { pg, scrub_args } => scrub(&metadata.0, vec![pg], scrub_args, target).await,
         PgVerb::Schedule { light, deep, pause, resume } => {
             let paused = (pause || resume).then_some(pause);
@@ -114,14 +115,6 @@ fn parse_pg(text: &str) -> Result<PgId, String> {
     parsed.ok_or_else(|| format!("`{text}` is not a placement group; write it as in `cairn pg ls`: 1.3"))
 }
 
-/// Parses a period such as `12h` as seconds.
-///
-/// # Errors
-/// If the text is not a period.
-pub(crate) fn parse_period(text: &str) -> Result<u64, String> {
-    parse_seconds(text, LargestUnit::Week).ok_or_else(|| format!("`{text}` is not a period; write 12h, 1d or 4w"))
-}
-
 // ------------------------------------------------------------------------------------------------------------ scrub
 
 async fn scrub(client: &MetaClient, pgs: Vec<PgId>, scrub_args: ScrubArgs, target: &Target) -> Outcome {
@@ -130,10 +123,10 @@ async fn scrub(client: &MetaClient, pgs: Vec<PgId>, scrub_args: ScrubArgs, targe
     let kind = if scrub_args.deep { "deep" } else { "light" };
     if !scrub_args.wait {
         match target.output {
-            Format::Json => output::json(
+            Format::Json | Format::Yaml => target.output.print(
                 &json!({"ordered": pgs.iter().map(ToString::to_string).collect::<Vec<_>>(), "deep": scrub_args.deep}),
             ),
-            Format::Table => {
+            Format::Table | Format::Wide => {
                 println!("{kind} scrub of {} placement groups requested; `cairn pg ls` shows the results", pgs.len())
             }
         }
@@ -143,11 +136,11 @@ async fn scrub(client: &MetaClient, pgs: Vec<PgId>, scrub_args: ScrubArgs, targe
     let findings = scrubs.iter().filter_map(|scrub| if scrub_args.deep { scrub.deep.as_ref() } else { newest(scrub) });
     let total = findings.fold(Total::default(), Total::add);
     match target.output {
-        Format::Json => output::json(&json!({
+        Format::Json | Format::Yaml => target.output.print(&json!({
             "placement_groups": pgs.len(), "deep": scrub_args.deep, "objects": total.objects, "blocks": total.blocks,
             "bad_copies": total.found, "repaired": total.repaired, "damaged_blocks": total.damaged,
         })),
-        Format::Table => println!(
+        Format::Table | Format::Wide => println!(
             "{kind} scrub of {} placement groups: {} blocks of {} objects compared, {} bad copies, {} repaired, {} blocks \
              without a good copy",
             pgs.len(),
@@ -227,27 +220,25 @@ pub(crate) fn newest(scrub: &meta::PgScrub) -> Option<&meta::ScrubFindings> {
 // ------------------------------------------------------------------------------------------------------------ output
 
 fn show_schedule(set: &meta::ScrubSchedule, target: &Target) {
-    if target.output == Format::Json {
-        output::json(&json!({"light_s": set.light_s, "deep_s": set.deep_s, "paused": set.paused}));
+    if target.output.is_structured() {
+        target.output.print(&json!({"light_s": set.light_s, "deep_s": set.deep_s, "paused": set.paused}));
         return;
     }
     let paused = if set.paused { "; paused" } else { "" };
-    println!("each placement group: light every {}, deep every {}{paused}", period(set.light_s), period(set.deep_s));
-}
-
-fn period(seconds: u64) -> String {
-    let units = [(24 * 3600, "d"), (3600, "h"), (60, "m")];
-    let unit = units.into_iter().find(|(unit, _)| seconds >= *unit && seconds.is_multiple_of(*unit));
-    unit.map_or_else(|| format!("{seconds}s"), |(unit, name)| format!("{}{name}", seconds / unit))
+    println!(
+        "each placement group: light every {}, deep every {}{paused}",
+        duration::show(set.light_s),
+        duration::show(set.deep_s)
+    );
 }
 
 async fn list(client: &MetaClient, map: &ClusterMap, pool: Option<&str>, target: &Target) -> Outcome {
     let pool = pool.map(|name| pool_named(map, name)).transpose()?;
     let known = scrubs(client).await?;
     let pgs = map.pgs.iter().filter(|(pg, _)| pool.is_none_or(|pool| pg.pool == pool));
-    if target.output == Format::Json {
+    if target.output.is_structured() {
         let all = pgs.map(|(pg, config)| to_json(map, *pg, config, known.get(pg))).collect::<Vec<_>>();
-        output::json(&all);
+        target.output.print(&all);
         return Ok(());
     }
     let rows = pgs.map(|(pg, config)| {
@@ -262,18 +253,20 @@ async fn list(client: &MetaClient, map: &ClusterMap, pool: Option<&str>, target:
             age(scrub.light_s),
             age(scrub.deep_s),
             errors(&scrub),
+            or_dash(osds(&config.acting)),
+            or_dash(osds(&config.backfill)),
         ]
     });
     let heading = ["PG", "POOL", "STATE", "PRIMARY", "IN SYNC", "WANTED", "SCRUBBED", "DEEP", "SCRUB ERRORS"];
-    output::table(&heading, rows);
+    target.output.table(&heading, &["ACTING", "BACKFILL"], rows);
     Ok(())
 }
 
-async fn query(client: &MetaClient, map: &ClusterMap, pg: PgId) -> Outcome {
+async fn query(client: &MetaClient, map: &ClusterMap, pg: PgId, format: Format) -> Outcome {
     let none = || Failure::new(Code::NotFound, format!("there is no placement group {pg}"));
     let config = map.pgs.get(&pg).ok_or_else(none)?;
     // Too much for a table.
-    output::json(&to_json(map, pg, config, scrubs(client).await?.get(&pg)));
+    format.print(&to_json(map, pg, config, scrubs(client).await?.get(&pg)));
     Ok(())
 }
 
@@ -286,34 +279,10 @@ fn osds(set: &[OsdId]) -> String {
     set.iter().map(|osd| osd.0.to_string()).collect::<Vec<_>>().join(",")
 }
 
-fn state(map: &ClusterMap, pg: PgId, config: &PgConfig) -> String {
-    let pool = map.pools.get(&pg.pool);
-    let up = |osd: &OsdId| map.osds.get(osd).is_some_and(|osd| osd.up);
-    let held = pool.is_none_or(|pool| config.isr.len() < pool.min_size as usize);
-    let word = match config.primary {
-        None => "inactive",
-        Some(_) if held => "held",
-        Some(_) if pool.is_some_and(|pool| config.isr.len() < pool.size as usize) => "degraded",
-        Some(_) if !config.isr.iter().all(up) => "degraded",
-        Some(_) => "active",
-    };
-    if config.backfill.is_empty() && config.acting.len() <= config.isr.len() {
-        word.to_owned()
-    } else {
-        format!("{word}, filling")
-    }
-}
-
 /// Formats the time since `at_s`; 0 means never.
 pub(crate) fn age(at_s: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    match now.saturating_sub(at_s) {
-        _ if at_s == 0 => "never".to_owned(),
-        seconds @ 0..60 => format!("{seconds}s ago"),
-        seconds @ 60..3600 => format!("{}m ago", seconds / 60),
-        seconds @ 3600..172_800 => format!("{}h ago", seconds / 3600),
-        seconds => format!("{}d ago", seconds / 86_400),
-    }
+    cairn_view::text::age(now, at_s)
 }
 
 fn errors(scrub: &meta::PgScrub) -> String {
@@ -361,14 +330,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_and_periods_are_read_as_they_are_shown() {
+    fn a_pg_is_read_as_it_is_shown() {
         let pg = PgId { pool: PoolId(2), index: 0x1f };
         assert_eq!(parse_pg(&pg.to_string()), Ok(pg));
         assert!(parse_pg("17").unwrap_err().contains("1.3"));
-        for (text, seconds) in [("1d", 86_400), ("4w", 4 * 604_800), ("90m", 5400), ("60s", 60), ("0", 0)] {
-            assert_eq!(parse_period(text), Ok(seconds), "{text}");
-        }
-        assert!(parse_period("12").is_err() && parse_period("d").is_err() && parse_period("1y").is_err());
-        assert_eq!((period(86_400).as_str(), period(5400).as_str()), ("1d", "90m"));
     }
 }

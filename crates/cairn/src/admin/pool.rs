@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::moving::{self, MoveArgs, PlacementChange};
 use super::{Target, limits};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
-use crate::size;
+use crate::output::Format;
+use crate::{duration, size};
 use copies::Copies;
 use create::Create;
 
@@ -44,7 +44,7 @@ pub(crate) enum PoolVerb {
         #[arg(long, value_name = "N|none", value_parser = limits::count)]
         max_volumes: Option<u64>,
         /// How long a deleted volume without its own retention stays in the trash, such as 24h; `0` skips the trash.
-        #[arg(long, value_name = "TIME", value_parser = super::pg::parse_period)]
+        #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
         retention: Option<u64>,
         #[command(flatten)]
         copies: Copies,
@@ -58,10 +58,10 @@ pub(crate) async fn run(verb: PoolVerb, target: &Target) -> Outcome {
     match verb {
         PoolVerb::Ls => {
             let pools = client.list_pools(meta::ListPoolsRequest {}).await?.pools;
-            if target.output == Format::Json {
-                output::json(&pools.iter().map(status_json).collect::<Vec<_>>());
+            if target.output.is_structured() {
+                target.output.print(&pools.iter().map(status_json).collect::<Vec<_>>());
             } else {
-                list(&pools);
+                list(&pools, target.output);
             }
         }
         PoolVerb::Set { name, copies, move_args, .. } if copies.are_given() => {
@@ -85,8 +85,8 @@ pub(crate) async fn run(verb: PoolVerb, target: &Target) -> Outcome {
             let request = meta::ChangePoolRequest { mutation: None, pool, quota, max_volumes, retention_s };
             let rules = client.change_pool(request).await?.rules.unwrap_or_default();
             match target.output {
-                Format::Json => output::json(&rules_json(&rules)),
-                Format::Table => println!("pool {name}: {}", rules_shown(&rules)),
+                Format::Json | Format::Yaml => target.output.print(&rules_json(&rules)),
+                Format::Table | Format::Wide => println!("pool {name}: {}", rules_shown(&rules)),
             }
         }
         PoolVerb::Set { name, pgs: Some(pgs), move_args, .. } => {
@@ -137,7 +137,7 @@ fn rules_shown(rules: &meta::PoolRules) -> String {
     let volumes = if rules.max_volumes == 0 { "any number of".to_owned() } else { rules.max_volumes.to_string() };
     let kept = match rules.retention_s {
         0 => "deleted at once".to_owned(),
-        seconds => format!("kept for {} after deletion", moving::format_duration(seconds)),
+        seconds => format!("kept for {} after deletion", duration::show(seconds)),
     };
     format!("{quota} in total, {volumes} volumes, {kept}")
 }
@@ -147,7 +147,12 @@ fn bounded(there: String, most: Option<String>) -> String {
     most.map_or(there.clone(), |most| format!("{there} of {most}"))
 }
 
-fn list(pools: &[meta::PoolStatus]) {
+/// A pool's device class, as `pool set --device-class` takes it.
+pub(super) fn class_shown(class: String) -> String {
+    if class.is_empty() { "any".to_owned() } else { class }
+}
+
+fn list(pools: &[meta::PoolStatus], format: Format) {
     let rows = pools.iter().map(|status| {
         let pool = status.pool.clone().unwrap_or_default();
         let rules = status.rules.unwrap_or_default();
@@ -174,7 +179,13 @@ fn list(pools: &[meta::PoolStatus]) {
             bounded(status.volumes.to_string(), (rules.max_volumes > 0).then(|| rules.max_volumes.to_string())),
             bounded(size::show(status.provisioned), (rules.quota > 0).then(|| size::show(rules.quota))),
             size::show(status.available),
+            pool.id.to_string(),
+            class_shown(pool.device_class),
+            size::show(pool.object_size.into()),
+            duration::show(rules.retention_s),
+            status.trashed.to_string(),
         ]
     });
-    output::table(&["POOL", "COPIES", "DOMAIN", "PGS", "TARGET", "VOLUMES", "PROVISIONED", "AVAILABLE"], rows);
+    let heading = ["POOL", "COPIES", "DOMAIN", "PGS", "TARGET", "VOLUMES", "PROVISIONED", "AVAILABLE"];
+    format.table(&heading, &["ID", "CLASS", "OBJECT SIZE", "RETENTION", "IN TRASH"], rows);
 }

@@ -2,17 +2,17 @@
 
 use serde_json::Value;
 
-use crate::output::{self, Format};
+use crate::output::Format;
 
 /// Prints `text`, or with `-o json` the object with the keys of `extra` added.
 pub(crate) fn print(format: Format, mut object: Value, extra: &[(&str, Value)], text: &str) {
     match format {
-        Format::Table => println!("{text}"),
-        Format::Json => {
+        Format::Table | Format::Wide => println!("{text}"),
+        Format::Json | Format::Yaml => {
             for (key, value) in extra {
                 object[*key] = value.clone();
             }
-            output::json(&object);
+            format.print(&object);
         }
     }
 }

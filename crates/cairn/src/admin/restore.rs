@@ -14,7 +14,6 @@ use uuid::Uuid;
 
 use super::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
 
 /// Timeout for checking whether an old member still runs.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -149,8 +148,8 @@ async fn refuse_if_alive(address: &str, head: &meta::BackupHead) -> Outcome {
 
 fn print_result(options: &Options, all: &[MemberRestore], head: &meta::BackupHead, target: &Target) {
     let dirs: Vec<String> = all.iter().map(|one| one.dir.display().to_string()).collect();
-    if target.output == Format::Json {
-        output::json(&json!({
+    if target.output.is_structured() {
+        target.output.print(&json!({
             "dry_run": options.dry_run, "directories": dirs, "index": head.index, "epoch": head.epoch,
             "made_at_s": head.made_at_s,
         }));

@@ -5,10 +5,11 @@ use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
 use cairn_types::Feature;
 use cairn_types::handle::Handle;
+pub(super) use cairn_view::volume::snapshot_state as word;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::{Target, report, volume};
+use super::{Target, claims, report, volume};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
@@ -20,7 +21,7 @@ pub(crate) enum SnapshotVerb {
     Create {
         /// Snapshot name, unique within its volume. Without --volume, write `VOLUME@NAME`.
         name: String,
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         #[arg(long)]
         volume: Option<String>,
         /// Do not flush and freeze a mounted filesystem first: the snapshot is crash-consistent.
@@ -29,18 +30,21 @@ pub(crate) enum SnapshotVerb {
     },
     /// List snapshots.
     Ls {
-        /// List only the snapshots of this volume, by name or `id:NUMBER`.
+        /// List only the snapshots of this volume, as with --volume.
+        #[arg(value_name = "VOLUME", conflicts_with = "volume")]
+        of: Option<String>,
+        /// List only the snapshots of this volume, by name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         #[arg(long)]
         volume: Option<String>,
     },
     /// Show a snapshot.
     Info {
-        /// `VOLUME@NAME`, `id:NUMBER`, or a name that only one snapshot has.
+        /// `VOLUME@NAME`, `pvc/NAMESPACE/CLAIM@NAME`, `id:NUMBER`, or a name that only one snapshot has.
         snapshot: String,
     },
     /// Delete a snapshot. Its clones are not affected.
     Rm {
-        /// `VOLUME@NAME`, `id:NUMBER`, or a name that only one snapshot has.
+        /// `VOLUME@NAME`, `pvc/NAMESPACE/CLAIM@NAME`, `id:NUMBER`, or a name that only one snapshot has.
         snapshot: String,
         /// Show what would be deleted without deleting it.
         #[arg(long)]
@@ -74,7 +78,9 @@ pub(crate) async fn run(verb: SnapshotVerb, target: &Target) -> Outcome {
             report::print(target.output, to_json(&snapshot), &[], &text);
             Ok(())
         }
-        SnapshotVerb::Ls { volume } => list(&client, &all(&client, volume.as_deref()).await?, target.output).await,
+        SnapshotVerb::Ls { of, volume } => {
+            list(&client, &all(&client, volume.or(of).as_deref()).await?, target.output).await
+        }
         SnapshotVerb::Info { snapshot } => {
             let snapshot = find(&client, &snapshot).await?;
             info(&snapshot, handle_scope(&client).await?.snapshot(snapshot.id), target.output)
@@ -160,11 +166,41 @@ pub(super) fn by_id(id: u64) -> meta::SnapshotRef {
     meta::SnapshotRef { by: Some(meta::snapshot_ref::By::Id(id)) }
 }
 
-/// A snapshot by `id:NUMBER`, `id:NUMBER@NAME` (the volume's number), `VOLUME@NAME` or `NAME`. The metadata service
-/// resolves the last two.
+fn by_name(name: &str) -> meta::SnapshotRef {
+    meta::SnapshotRef { by: Some(meta::snapshot_ref::By::Name(name.to_owned())) }
+}
+
+/// The snapshot in `text`, which is `claim@name`. As for a volume, `text` may also be a name, and only one may match.
+async fn of_claim(client: &MetaClient, text: &str, claim: &str, name: &str) -> Result<meta::SnapshotRef, Failure> {
+    let literal = match client.get_snapshot(meta::GetSnapshotRequest { snapshot: Some(by_name(text)) }).await {
+        Ok(reply) => reply.snapshot.map(|snapshot| snapshot.id),
+        Err(error) if error.is_not_found() || error.code() == tonic::Code::PermissionDenied => None,
+        Err(error) => return Err(error.into()),
+    };
+    let own = async {
+        let volume = claims::find(client, claim).await?;
+        named(client, &volume, &[name]).await?.ok_or_else(|| not_of(&volume, name))
+    };
+    match (own.await, literal) {
+        (Ok(own), Some(id)) if own != by_id(id) => {
+            let message = format!(
+                "`{text}` is also the name of snapshot id:{id}; select one with id:NUMBER from `cairn snapshot ls`"
+            );
+            Err(Failure::new(Code::Failed, message))
+        }
+        (Err(failure), Some(id)) if failure.code == Code::NotFound => Ok(by_id(id)),
+        (own, _) => own,
+    }
+}
+
+/// A snapshot by `id:NUMBER`, `id:NUMBER@NAME` (the volume's number), `pvc/NAMESPACE/CLAIM@NAME`, `VOLUME@NAME` or `NAME`.
+/// The metadata service resolves the last two.
 pub(super) async fn reference(client: &MetaClient, text: &str) -> Result<meta::SnapshotRef, Failure> {
+    if let Some((claim, name)) = claims::split_snapshot(text) {
+        return of_claim(client, text, claim, name).await;
+    }
     match (text.strip_prefix("id:"), text.split_once('@')) {
-        (None, _) => Ok(meta::SnapshotRef { by: Some(meta::snapshot_ref::By::Name(text.to_owned())) }),
+        (None, _) => Ok(by_name(text)),
         (Some(id), None) => Ok(by_id(super::ids::number(id, "snapshot")?)),
         (Some(_), Some((volume, name))) => {
             let volume = volume::find(client, volume).await?;
@@ -196,7 +232,8 @@ pub(super) async fn reference_in(
 
 /// `NAME`, if `text` is `VOLUME@NAME` for this volume.
 pub(super) fn without_volume<'a>(text: &'a str, volume: &meta::Volume) -> Option<&'a str> {
-    text.strip_prefix(&volume.name)?.strip_prefix('@')
+    let of_claim = || claims::split_snapshot(text).filter(|(claim, _)| claims::is_claim_of(claim, volume));
+    text.strip_prefix(&volume.name).and_then(|rest| rest.strip_prefix('@')).or_else(|| Some(of_claim()?.1))
 }
 
 /// The volume's snapshot with the first of these names that one has.
@@ -230,7 +267,10 @@ pub(super) async fn find(client: &MetaClient, name: &str) -> Result<meta::Snapsh
 }
 
 pub(super) async fn all(client: &MetaClient, volume: Option<&str>) -> Result<Vec<meta::Snapshot>, Failure> {
-    let volume = volume.map(volume::reference).transpose()?;
+    let volume = match volume {
+        Some(volume) => Some(volume::reference(client, volume).await?),
+        None => None,
+    };
     let mut snapshots = Vec::new();
     let mut page_token = String::new();
     loop {
@@ -265,14 +305,6 @@ async fn remove(client: &MetaClient, name: &str, dry_run: bool, format: Format) 
     Ok(())
 }
 
-pub(super) fn word(snapshot: &meta::Snapshot) -> &'static str {
-    match snapshot.phase() {
-        meta::SnapshotPhase::Ready => "ready",
-        meta::SnapshotPhase::Going => "going",
-        meta::SnapshotPhase::Taking | meta::SnapshotPhase::Halting | meta::SnapshotPhase::Unspecified => "being taken",
-    }
-}
-
 pub(super) fn to_json(snapshot: &meta::Snapshot) -> Value {
     json!({
         "id": snapshot.id, "name": snapshot.name, "volume": snapshot.volume, "volume_name": snapshot.volume_name,
@@ -285,10 +317,10 @@ pub(super) fn to_json(snapshot: &meta::Snapshot) -> Value {
 }
 
 async fn list(client: &MetaClient, snapshots: &[meta::Snapshot], format: Format) -> Outcome {
-    if format == Format::Json {
+    if format.is_structured() {
         let scope = handle_scope(client).await?;
         let entry = |snapshot| volume::with_handle(to_json(snapshot), scope.snapshot(snapshot.id));
-        output::json(&snapshots.iter().map(entry).collect::<Vec<_>>());
+        format.print(&snapshots.iter().map(entry).collect::<Vec<_>>());
         return Ok(());
     }
     let rows = snapshots.iter().map(|snapshot| {
@@ -299,15 +331,20 @@ async fn list(client: &MetaClient, snapshots: &[meta::Snapshot], format: Format)
             size::show(snapshot.size),
             word(snapshot).to_owned(),
             snapshot.children.to_string(),
+            snapshot.pool_name.clone(),
+            output::time(snapshot.created_at_s),
+            freeze_outcome(snapshot).unwrap_or("-").to_owned(),
+            if snapshot.group == 0 { "-".to_owned() } else { format!("id:{}", snapshot.group) },
         ]
     });
-    output::table(&["SNAPSHOT", "ID", "VOLUME", "SIZE", "STATE", "CHILDREN"], rows);
+    let heading = ["SNAPSHOT", "ID", "VOLUME", "SIZE", "STATE", "CHILDREN"];
+    format.table(&heading, &["POOL", "CREATED", "FREEZE", "GROUP"], rows);
     Ok(())
 }
 
 fn info(snapshot: &meta::Snapshot, handle: Handle, format: Format) -> Outcome {
-    if format == Format::Json {
-        output::json(&volume::with_handle(to_json(snapshot), handle));
+    if format.is_structured() {
+        format.print(&volume::with_handle(to_json(snapshot), handle));
         return Ok(());
     }
     println!("name        {}", snapshot.name);
@@ -317,6 +354,7 @@ fn info(snapshot: &meta::Snapshot, handle: Handle, format: Format) -> Outcome {
     println!("size        {} ({} bytes)", size::show(snapshot.size), snapshot.size);
     println!("sector size {}", snapshot.sector_bytes());
     println!("pool        {}", snapshot.pool_name);
+    println!("created     {}", output::time(snapshot.created_at_s));
     println!("state       {}", word(snapshot));
     if let Some(outcome) = freeze_outcome(snapshot) {
         println!(

@@ -3,21 +3,19 @@
 pub(super) mod local;
 
 use cairn_proto::meta;
-use cairn_units::{LargestUnit, parse_seconds};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::{Metadata, Target};
+use super::{Metadata, Target, report};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
 use crate::size;
 
 /// Prints the members, the leader and space usage.
 pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
     let (metadata, status) = ask(target, wait).await?;
     let health = health_with_local_checks(&metadata, target).await?;
-    if target.output == Format::Json {
-        output::json(&status_json(&status, &health.status));
+    if target.output.is_structured() {
+        target.output.print(&status_json(&status, &health.status));
         return Ok(());
     }
     let usage = status.usage.unwrap_or_default();
@@ -110,7 +108,7 @@ pub(crate) enum HealthVerb {
         /// Check code, such as OSD_DOWN or PG_DEGRADED.
         code: String,
         /// Duration, such as 30m, 1h or 7d. By default until it is unmuted.
-        #[arg(long = "for", value_parser = duration)]
+        #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
         lasts: Option<u64>,
     },
     /// Include a muted check in the overall status again.
@@ -120,10 +118,12 @@ pub(crate) enum HealthVerb {
     },
 }
 
-/// Parses `30s`, `5m`, `1h` or `7d` as seconds.
+/// Seconds, above zero.
 fn duration(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is not a duration; write 30m, 1h or 7d");
-    parse_seconds(text, LargestUnit::Day).filter(|seconds| *seconds > 0).ok_or_else(wrong)
+    match crate::duration::seconds(text).map_err(|error| error.to_string())? {
+        0 => Err(format!("`{text}` is not a duration above zero; write 30m, 1h or 7d")),
+        seconds => Ok(seconds),
+    }
 }
 
 /// Prints the failing checks and their remedies. Fails if the cluster is unhealthy.
@@ -141,9 +141,12 @@ pub(crate) async fn health(verb: Option<HealthVerb>, target: &Target) -> Outcome
 async fn mute(target: &Target, code: String, until_s: u64, unmute: bool) -> Outcome {
     let request = meta::MuteHealthRequest { mutation: None, code: code.clone(), until_s, unmute };
     target.connect()?.0.mute_health(request).await?;
-    if target.output == Format::Json {
-        output::json(&json!({"code": code, "muted": !unmute, "muted_until_s": until_s}));
-    }
+    let text = match (unmute, until_s) {
+        (true, _) => format!("{code} is not muted"),
+        (false, 0) => format!("{code} is muted until `cairn health unmute {code}`"),
+        (false, until_s) => format!("{code} is muted until {}", crate::output::time(until_s)),
+    };
+    report::print(target.output, json!({"code": code, "muted": !unmute, "muted_until_s": until_s}), &[], &text);
     Ok(())
 }
 
@@ -153,9 +156,9 @@ fn now_s() -> u64 {
 
 async fn show_health(target: &Target, detailed: bool) -> Outcome {
     let health = health_with_local_checks(&target.connect()?, target).await?;
-    if target.output == Format::Json {
+    if target.output.is_structured() {
         let checks: Vec<Value> = health.checks.iter().map(check_json).collect();
-        output::json(&json!({"status": health.status, "checks": checks}));
+        target.output.print(&json!({"status": health.status, "checks": checks}));
     } else {
         println!("{}", if health.status == "OK" { "HEALTHY" } else { &health.status });
         for check in &health.checks {
@@ -201,6 +204,6 @@ mod tests {
             (duration("90s"), duration("5m"), duration("2h"), duration("7d")),
             (Ok(90), Ok(300), Ok(7200), Ok(604_800))
         );
-        assert!(["5", "h", "0m", "1w", "99999999999999999999d"].iter().all(|text| duration(text).is_err()));
+        assert!(["5", "h", "0m", "1M", "99999999999999999999d"].iter().all(|text| duration(text).is_err()));
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{Target, limits, report, volume};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::output::Format;
 use crate::security::{change, read_status};
 use crate::size;
 
@@ -45,17 +45,15 @@ pub(crate) enum TenantVerb {
         max_volumes: Option<u64>,
     },
     /// List the tenants and their usage.
-    #[command(alias = "list")]
     Ls,
     /// Remove a tenant that has no volumes.
-    #[command(visible_alias = "delete")]
     Rm {
         /// Tenant name.
         name: String,
     },
     /// Give an existing volume to a tenant, or take it back. It must be detached, have no snapshots, and not be a clone.
     Assign {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// The new owner.
         #[arg(required_unless_present = "none", value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -90,7 +88,8 @@ pub(crate) async fn run(verb: TenantVerb, target: &Target) -> Outcome {
             report::print(format, to_json(&tenant), &[], &text);
         }
         TenantVerb::Assign { volume: name, tenant, .. } => {
-            let owner = meta::SetOwner { volume: Some(volume::reference(&name)?), tenant: tenant.unwrap_or_default() };
+            let volume = Some(volume::reference(&client, &name).await?);
+            let owner = meta::SetOwner { volume, tenant: tenant.unwrap_or_default() };
             change(&client, Change::SetOwner(owner), false).await?;
             let volume = volume::find(&client, &name).await?;
             let owner = if volume.owner.is_empty() { "no tenant" } else { &volume.owner };
@@ -147,8 +146,8 @@ fn to_json(tenant: &meta::Tenant) -> Value {
 }
 
 fn list(tenants: &[meta::Tenant], format: Format) {
-    if format == Format::Json {
-        return output::json(&tenants.iter().map(to_json).collect::<Vec<_>>());
+    if format.is_structured() {
+        return format.print(&tenants.iter().map(to_json).collect::<Vec<_>>());
     }
     let usage = |used: u64, limit: u64, show: fn(u64) -> String| match limit {
         0 => show(used),
@@ -156,7 +155,9 @@ fn list(tenants: &[meta::Tenant], format: Format) {
     };
     let row = |tenant: &meta::Tenant| {
         let volumes = usage(tenant.volumes, tenant.max_volumes, |count| count.to_string());
-        vec![tenant.name.clone(), tenant.pools.join(" "), volumes, usage(tenant.provisioned, tenant.quota, size::show)]
+        let (provisioned, share) =
+            (usage(tenant.provisioned, tenant.quota, size::show), size::percent(tenant.provisioned, tenant.quota));
+        vec![tenant.name.clone(), tenant.pools.join(" "), volumes, provisioned, share]
     };
-    output::table(&["TENANT", "POOLS", "VOLUMES", "PROVISIONED"], tenants.iter().map(row));
+    format.table(&["TENANT", "POOLS", "VOLUMES", "PROVISIONED"], &["QUOTA USED%"], tenants.iter().map(row));
 }

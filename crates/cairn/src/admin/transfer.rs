@@ -28,7 +28,7 @@ use self::files::Output;
 use super::volume::{all, find, to_json};
 use super::{KeyFile, Target, report, snapshot};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::output;
 use crate::size;
 
 pub(crate) use attachment::release_commands;
@@ -39,7 +39,7 @@ pub(crate) use relocation::{Move, relocate};
 /// Flags of `cairn volume export`.
 #[derive(Args)]
 pub(crate) struct Export {
-    /// Volume name, or `id:NUMBER`.
+    /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
     volume: String,
     /// Output file, which must not exist; `-` for standard output.
     file: String,
@@ -63,7 +63,7 @@ pub(crate) struct Export {
 /// Flags of `cairn volume diff`.
 #[derive(Args)]
 pub(crate) struct Diff {
-    /// Volume name, or `id:NUMBER`.
+    /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
     volume: String,
     /// Show changes since this snapshot. By default show all ranges that have data.
     #[arg(long, value_name = "SNAPSHOT")]
@@ -76,7 +76,7 @@ pub(crate) struct Diff {
 /// Flags of `cairn volume rollback`.
 #[derive(Args)]
 pub(crate) struct Rollback {
-    /// Volume name, or `id:NUMBER`.
+    /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
     volume: String,
     /// Snapshot to roll back to. It is kept.
     #[arg(long, value_name = "SNAPSHOT")]
@@ -89,7 +89,7 @@ pub(crate) struct Rollback {
 /// Flags of `cairn volume flatten`.
 #[derive(Args)]
 pub(crate) struct Flatten {
-    /// Volume name, or `id:NUMBER`.
+    /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
     volume: String,
     /// Show how much would be copied without copying it.
     #[arg(long)]
@@ -203,8 +203,8 @@ pub(crate) async fn du(names: &[String], target: &Target) -> Outcome {
         };
         rows.push(Usage { volume: volume.name.clone(), snapshot: None, size: volume.size, used });
     }
-    if target.output == Format::Json {
-        output::json(&rows.iter().map(Usage::to_json).collect::<Vec<_>>());
+    if target.output.is_structured() {
+        target.output.print(&rows.iter().map(Usage::to_json).collect::<Vec<_>>());
         return Ok(());
     }
     let total = rows.iter().map(|row| row.used).sum::<u64>();
@@ -238,9 +238,9 @@ pub(crate) async fn diff(options: &Diff, target: &Target) -> Outcome {
         None => Vec::new(),
     };
     let word = |extent: &Extent| if extent.data { "data" } else { "zero" };
-    if target.output == Format::Json {
+    if target.output.is_structured() {
         let row = |extent: &Extent| json!({"offset": extent.offset, "length": extent.len, "type": word(extent)});
-        output::json(&extents.iter().map(row).collect::<Vec<_>>());
+        target.output.print(&extents.iter().map(row).collect::<Vec<_>>());
         return Ok(());
     }
     let rows =
@@ -296,11 +296,11 @@ pub(crate) async fn export(options: &Export, target: &Target, keys: &KeyFile) ->
     if sector_size != BLOCK_SIZE {
         eprintln!("an export does not record the sector size; import this one with --sector-size {sector_size}");
     }
-    if file != "-" && target.output == Format::Json {
+    if file != "-" && target.output.is_structured() {
         let name = &volume.name;
-        output::json(
-            &json!({ "volume": name, "file": file, "size": size, "bytes": bytes, "sector_size": sector_size }),
-        );
+        target
+            .output
+            .print(&json!({ "volume": name, "file": file, "size": size, "bytes": bytes, "sector_size": sector_size }));
     } else if file != "-" {
         println!("volume {} exported to {file}: {} of {}", volume.name, size::show(bytes), size::show(size));
     }

@@ -9,9 +9,10 @@ use cairn_types::security::Role;
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::Target;
 use super::moving::format_duration;
-use super::volume::{all, by_id, reference, to_json};
+use super::volume::{all, by_id, name_or_id, to_json};
+use super::volume_output::claim_cells;
+use super::{Target, claims};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::security::credentials;
@@ -21,11 +22,10 @@ use crate::size;
 #[derive(Subcommand)]
 pub(crate) enum TrashVerb {
     /// List the volumes in the trash and their remaining retention.
-    #[command(alias = "ls")]
     List,
     /// Permanently delete one or all volumes in the trash. This cannot be undone.
     Purge {
-        /// The volume's former name, or `id:NUMBER`.
+        /// The volume's former name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         #[arg(required_unless_present = "all", conflicts_with = "all")]
         volume: Option<String>,
         /// Purge every volume in the trash.
@@ -49,7 +49,7 @@ pub(crate) async fn run(verb: TrashVerb, target: &Target) -> Outcome {
             purged(&volumes, "would delete", target.output)
         }
         TrashVerb::Purge { volume: Some(volume), .. } => {
-            let what = Some(What::Volume(reference(&volume)?));
+            let what = Some(What::Volume(reference(&client, &volume).await?));
             let reply = client.purge_trash(meta::PurgeTrashRequest { mutation: None, what }).await?;
             purged(&reply.purged, "deleted", target.output)
         }
@@ -84,9 +84,20 @@ async fn content(client: &MetaClient) -> Result<Vec<meta::Volume>, Failure> {
     all(client, meta::ListVolumesRequest { trash: true, ..Default::default() }).await
 }
 
-/// Finds a trashed volume by former name or id.
+/// A trashed volume by former name, id or claim.
+pub(super) async fn reference(client: &MetaClient, text: &str) -> Result<meta::VolumeRef, Failure> {
+    match text.starts_with(claims::PREFIX) {
+        true => Ok(by_id(find(content(client).await?, text)?.id)),
+        false => name_or_id(text),
+    }
+}
+
+/// Finds a trashed volume by former name, id or claim.
 fn find(volumes: Vec<meta::Volume>, wanted: &str) -> Result<meta::Volume, Failure> {
-    let by = reference(wanted)?.by;
+    if wanted.starts_with(claims::PREFIX) {
+        return claims::select(volumes, wanted, "in the trash; see `cairn trash ls`");
+    }
+    let by = name_or_id(wanted)?.by;
     let is_meant = |volume: &meta::Volume| match &by {
         Some(meta::volume_ref::By::Id(id)) => volume.id == *id,
         Some(meta::volume_ref::By::Name(name)) => volume.name == *name,
@@ -107,8 +118,8 @@ fn find(volumes: Vec<meta::Volume>, wanted: &str) -> Result<meta::Volume, Failur
 }
 
 fn purged(volumes: &[meta::Volume], verb: &str, format: Format) -> Outcome {
-    if format == Format::Json {
-        output::json(&volumes.iter().map(to_json).collect::<Vec<Value>>());
+    if format.is_structured() {
+        format.print(&volumes.iter().map(to_json).collect::<Vec<Value>>());
         return Ok(());
     }
     for volume in volumes {
@@ -127,14 +138,27 @@ pub(crate) fn left(volume: &meta::Volume) -> String {
 }
 
 fn list(volumes: &[meta::Volume], format: Format) -> Outcome {
-    if format == Format::Json {
-        output::json(&volumes.iter().map(to_json).collect::<Vec<Value>>());
+    if format.is_structured() {
+        format.print(&volumes.iter().map(to_json).collect::<Vec<Value>>());
         return Ok(());
     }
     let row = |volume: &meta::Volume| {
-        let id = volume.id.to_string();
-        vec![volume.name.clone(), id, size::show(volume.size), volume.pool_name.clone(), left(volume)]
+        let [namespace, claim] = claim_cells(volume);
+        let deleted = output::time(volume.trashed.map_or(0, |trashed| trashed.deleted_at_s));
+        let (id, size, pool) = (volume.id.to_string(), size::show(volume.size), volume.pool_name.clone());
+        vec![
+            volume.name.clone(),
+            id,
+            size,
+            pool,
+            left(volume),
+            namespace,
+            claim,
+            deleted,
+            super::labels::shown(&volume.labels),
+        ]
     };
-    output::table(&["VOLUME", "ID", "SIZE", "POOL", "DELETED IN"], volumes.iter().map(row));
+    let heading = ["VOLUME", "ID", "SIZE", "POOL", "DELETED IN", "NAMESPACE", "CLAIM"];
+    format.table(&heading, &["IN TRASH SINCE", "LABELS"], volumes.iter().map(row));
     Ok(())
 }

@@ -16,8 +16,8 @@ pub(super) fn run(path: &Path, format: Format) -> Outcome {
     let disk = FileDisk::open(&options).map_err(|error| failed(&error))?;
     let report = verify(&disk).map_err(|error| failed(&error))?;
     match format {
-        Format::Json => output::json(&to_json(&report, disk.len())),
-        Format::Table => show(&report, disk.len()),
+        Format::Json | Format::Yaml => format.print(&to_json(&report, disk.len())),
+        Format::Table | Format::Wide => show(&report, disk.len()),
     }
     if report.is_clean() {
         return Ok(());

@@ -6,19 +6,20 @@ use cairn_keys::Provider;
 use cairn_meta_client::MetaClient;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
 use cairn_proto::attach::{ExportRequest, Exported, InfoRequest, ListRequest, RefreshRequest, UnexportRequest};
+use cairn_proto::claim::Claim;
 use cairn_proto::meta;
 use cairn_types::BLOCK_SIZE;
 use clap::Subcommand;
 use serde_json::json;
 use tonic::transport::Channel;
 
-use super::limits::{self, Limits};
+use super::limits::Limits;
 use super::volume_output::{info, list, one};
 pub(super) use super::volume_output::{to_json, with_handle};
-use super::{KeyFile, Target, key, labels, manifest, moving, report, snapshot, transfer, trash};
+use super::{KeyFile, Target, claims, key, labels, manifest, report, snapshot, transfer, trash};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
-use crate::size;
+use crate::output::Format;
+use crate::{duration, size};
 
 /// Subcommands of `cairn volume`.
 #[derive(Subcommand)]
@@ -27,8 +28,9 @@ pub(crate) enum VolumeVerb {
     Create {
         /// Volume name.
         name: String,
-        /// Volume size, such as 10Gi. Optional for a clone.
-        #[arg(long, value_parser = size::parse, required_unless_present = "from", default_value = "0", hide_default_value = true)]
+        /// Volume size, such as 10Gi or 1.5Ti. A number alone means bytes. Optional for a clone.
+        #[arg(short, long, value_parser = size::parse, required_unless_present = "from")]
+        #[arg(default_value = "0", hide_default_value = true)]
         size: u64,
         /// Clone this snapshot (`VOLUME@NAME`). The clone is usable at once, and is not affected by changes to the source volume.
         #[arg(long, value_name = "SNAPSHOT")]
@@ -50,35 +52,37 @@ pub(crate) enum VolumeVerb {
         limits: Limits,
     },
     /// List volumes.
-    #[command(alias = "list")]
     Ls {
         /// List only volumes with this label. With several labels, all must match.
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = labels::pair)]
         label: Vec<(String, String)>,
+        /// List only the volumes of this pool.
+        #[arg(long, default_value = "")]
+        pool: String,
     },
     /// Show a volume and its attachments.
     Info {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
     },
     /// Grow a volume.
     Resize {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// New size, such as 20Gi. A volume cannot shrink.
-        #[arg(long, value_parser = size::parse)]
+        #[arg(short, long, value_parser = size::parse)]
         size: u64,
     },
     /// Rename a volume. Its attachments are not affected.
     Rename {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// New name.
         new: String,
     },
     /// Set (`KEY=VALUE`) or remove (`KEY-`) a volume's labels.
     Label {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// Label changes. A volume has at most 64 labels, with keys and values of at most 256 bytes.
         #[arg(required = true, value_name = "KEY=VALUE|KEY-", value_parser = labels::change)]
@@ -86,7 +90,7 @@ pub(crate) enum VolumeVerb {
     },
     /// Change a volume's limits, its retention in the trash, or its sector size.
     Set {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// Logical sector size in bytes. The volume must be detached; its data does not change.
         #[arg(long, value_name = "512|4096", value_parser = sector_size)]
@@ -96,7 +100,7 @@ pub(crate) enum VolumeVerb {
     },
     /// Attach a volume to this host as a block device or an NBD socket, and print its path.
     Attach {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// Export an NBD unix socket instead of a block device.
         #[arg(long)]
@@ -116,13 +120,12 @@ pub(crate) enum VolumeVerb {
     },
     /// Remove the volume's device from this host, or end the attachment of a command such as `import` that was killed.
     Detach {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
     },
     /// Delete a volume and its data. If the volume or its pool has a retention, it moves to the trash for that long.
-    #[command(visible_alias = "delete")]
     Rm {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// Skip the trash and delete the data immediately.
         #[arg(long)]
@@ -133,7 +136,7 @@ pub(crate) enum VolumeVerb {
     },
     /// Show the space used by volumes and their snapshots. Each counts the data written since the previous snapshot.
     Du {
-        /// Volume names, or `id:NUMBER`. By default all volumes.
+        /// Volumes, each by name, `id:NUMBER` or `pvc/NAMESPACE/NAME`. By default all volumes.
         volumes: Vec<String>,
     },
     /// List the ranges of a volume that have data, or that changed since a snapshot.
@@ -150,7 +153,7 @@ pub(crate) enum VolumeVerb {
     Move(transfer::Move),
     /// Wrap an encrypted volume's data keys with the current wrapping key. No data is rewritten; the volume may be in use.
     RotateKey {
-        /// Volume name, or `id:NUMBER`.
+        /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// Change to this key provider.
         #[arg(long, value_name = "secret|vault")]
@@ -160,7 +163,7 @@ pub(crate) enum VolumeVerb {
     Rekey(transfer::Rekey),
     /// Restore a volume from the trash.
     Undelete {
-        /// The volume's former name, or `id:NUMBER`.
+        /// The volume's former name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
         volume: String,
         /// Restore it under this name, for example if its former name is taken.
         #[arg(long, default_value = "")]
@@ -178,6 +181,7 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target, keys: &KeyFile) -> Ou
     let client = target.connect()?.0;
     match verb {
         VolumeVerb::Create { name, size, from, pool, label, sector_size, encryption, limits } => {
+            claims::warn_if_claim_like(&name);
             let labels = label.into_iter().collect();
             let source = match &from {
                 // Until an upgrade is finalized, only queries understand `VOLUME@NAME`.
@@ -189,8 +193,8 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target, keys: &KeyFile) -> Ou
             limits.begin(&mut request);
             create(&client, keys.create_request(&client, request, encryption).await?, sector_size, target.output).await
         }
-        VolumeVerb::Ls { label } => {
-            let request = meta::ListVolumesRequest { labels: label.into_iter().collect(), ..Default::default() };
+        VolumeVerb::Ls { label, pool } => {
+            let request = meta::ListVolumesRequest { pool, labels: label.into_iter().collect(), ..Default::default() };
             list(&client, &all(&client, request).await?, target.output).await
         }
         VolumeVerb::Info { volume } => {
@@ -198,7 +202,8 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target, keys: &KeyFile) -> Ou
             info(&volume, handle_scope(&client).await?.volume(volume.id), target.output)
         }
         VolumeVerb::Resize { volume, size } => {
-            let request = meta::ResizeVolumeRequest { mutation: None, volume: Some(reference(&volume)?), size };
+            let volume = Some(reference(&client, &volume).await?);
+            let request = meta::ResizeVolumeRequest { mutation: None, volume, size };
             let resized = client.resize_volume(request).await?.volume;
             if let Some(volume) = &resized {
                 grow_local_device(target, volume).await?;
@@ -206,12 +211,14 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target, keys: &KeyFile) -> Ou
             one(resized, "resized", target.output)
         }
         VolumeVerb::Rename { volume, new } => {
-            let request = meta::ChangeVolumeRequest { name: new, ..changing(&volume)? };
-            let words = format!("was renamed from {volume}");
+            claims::warn_if_claim_like(&new);
+            let old = find(&client, &volume).await?;
+            let request = meta::ChangeVolumeRequest { name: new, ..changing(by_id(old.id)) };
+            let words = format!("was renamed from {}", old.name);
             one(client.change_volume(request).await?.volume, &words, target.output)
         }
         VolumeVerb::Label { volume, changes } => {
-            let mut request = changing(&volume)?;
+            let mut request = changing(reference(&client, &volume).await?);
             for change in changes {
                 match change {
                     labels::Change::Set(key, value) => drop(request.labels.insert(key, value)),
@@ -219,23 +226,17 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target, keys: &KeyFile) -> Ou
                 }
             }
             let volume = client.change_volume(request).await?.volume.unwrap_or_default();
-            let words = format!("is labelled {}", labels::shown(&volume.labels));
+            let words = match volume.labels.is_empty() {
+                true => "has no labels".to_owned(),
+                false => format!("is labelled {}", labels::shown(&volume.labels)),
+            };
             one(Some(volume), &words, target.output)
         }
         VolumeVerb::Set { volume, sector_size, limits } => {
             set(&client, &volume, sector_size, limits, target.output).await
         }
         VolumeVerb::Undelete { volume, name, pvc, block } => {
-            let request = meta::UndeleteVolumeRequest { mutation: None, volume: Some(reference(&volume)?), name };
-            let volume = client.undelete_volume(request).await?.volume;
-            let Some(pvc) = pvc else { return one(volume, "restored", target.output) };
-            let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
-            let handle = handle_scope(&client).await?.volume(volume.id);
-            match target.output {
-                Format::Json => output::json(&manifest::bound_json(&volume, handle, &pvc, block)),
-                Format::Table => print!("{}", manifest::bound(&volume, handle, &pvc, block)),
-            }
-            Ok(())
+            undelete(&client, &volume, name, pvc, block, target.output).await
         }
         VolumeVerb::Attach { volume, nbd, exporter, read_only, shared, steal } => {
             let volume = find(&client, &volume).await?;
@@ -317,6 +318,34 @@ fn unmet_flag(
     flags.into_iter().find_map(|(flag, differs)| differs.then_some(flag))
 }
 
+async fn undelete(
+    client: &MetaClient,
+    volume: &str,
+    name: String,
+    pvc: Option<manifest::Claim>,
+    block: bool,
+    format: Format,
+) -> Outcome {
+    claims::warn_if_claim_like(&name);
+    let volume = Some(trash::reference(client, volume).await?);
+    let volume = client.undelete_volume(meta::UndeleteVolumeRequest { mutation: None, volume, name }).await?.volume;
+    let Some(pvc) = pvc else { return one(volume, "restored", format) };
+    let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
+    let claim = Claim { namespace: &pvc.namespace, name: &pvc.name };
+    if Claim::of(&volume.labels) != Some(claim) {
+        let request = meta::ChangeVolumeRequest { labels: claims::labels(claim), ..changing(by_id(volume.id)) };
+        if let Err(error) = client.change_volume(request).await {
+            eprintln!("warning: pvc/{claim} will not find the volume, because its labels were not changed: {error}");
+        }
+    }
+    let handle = handle_scope(client).await?.volume(volume.id);
+    match format {
+        Format::Json | Format::Yaml => format.print(&manifest::bound_json(&volume, handle, &pvc, block)),
+        Format::Table | Format::Wide => print!("{}", manifest::bound(&volume, handle, &pvc, block)),
+    }
+    Ok(())
+}
+
 async fn set(client: &MetaClient, name: &str, sector_size: Option<u32>, limits: Limits, format: Format) -> Outcome {
     if limits.is_empty() && sector_size.is_none() {
         let words = "nothing to set; pass --iops, --bandwidth, --burst, --retention or --sector-size";
@@ -325,12 +354,12 @@ async fn set(client: &MetaClient, name: &str, sector_size: Option<u32>, limits: 
     let (mut volume, mut words) = (find(client, name).await?, Vec::new());
     if let Some(bytes) = sector_size {
         if bytes != volume.sector_bytes() {
-            volume = set_sector_size(client, name, bytes).await?;
+            volume = set_sector_size(client, &format!("id:{}", volume.id), bytes).await?;
         }
         words.push(format!("has {bytes}-byte sectors"));
     }
     if !limits.is_empty() {
-        let mut request = changing(name)?;
+        let mut request = changing(by_id(volume.id));
         limits.change(&mut request);
         let reply = client.change_volume(request).await.map_err(|error| {
             let failure = Failure::from(error);
@@ -338,8 +367,7 @@ async fn set(client: &MetaClient, name: &str, sector_size: Option<u32>, limits: 
             Failure::new(failure.code, format!("{done}{failure}"))
         })?;
         volume = reply.volume.unwrap_or_default();
-        let limits = limits::shown(volume.limits.as_ref());
-        words.push(if limits.is_empty() { "has no limits".to_owned() } else { format!("is limited to {limits}") });
+        words.extend(limits.confirmation(&volume));
     }
     one(Some(volume), &words.join(" and "), format)
 }
@@ -349,7 +377,8 @@ pub(super) async fn set_sector_size(
     name: &str,
     sector_size: u32,
 ) -> Result<meta::Volume, Failure> {
-    let request = meta::SetSectorSizeRequest { mutation: None, volume: Some(reference(name)?), sector_size };
+    let volume = Some(reference(client, name).await?);
+    let request = meta::SetSectorSizeRequest { mutation: None, volume, sector_size };
     Ok(client.set_sector_size(request).await?.volume.unwrap_or_default())
 }
 
@@ -422,8 +451,8 @@ pub(super) fn refused(status: tonic::Status) -> Failure {
 
 fn exported(exported: Option<Exported>, format: Format) -> Outcome {
     let exported = exported.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no device"))?;
-    if format == Format::Json {
-        output::json(&json!({
+    if format.is_structured() {
+        format.print(&json!({
             "volume": exported.volume, "name": exported.name, "exporter": exported.exporter,
             "device": exported.device, "socket": exported.socket, "size": exported.size,
             "generation": exported.generation, "read_only": exported.read_only, "state": exported.state,
@@ -443,7 +472,7 @@ async fn remove(client: &MetaClient, name: &str, now: bool, dry_run: bool, forma
         let mut text = match retention_s {
             0 => format!("would delete volume {name} ({size}) and its data"),
             seconds => {
-                format!("would move volume {name} ({size}) to the trash, for {}", moving::format_duration(seconds))
+                format!("would move volume {name} ({size}) to the trash, for {}", duration::show(seconds))
             }
         };
         if volume.snapshots > 0 {
@@ -455,9 +484,9 @@ async fn remove(client: &MetaClient, name: &str, now: bool, dry_run: bool, forma
     let request = meta::DeleteVolumeRequest { mutation: None, volume: Some(by_id(volume.id)), now };
     let deleted = client.delete_volume(request).await?;
     match (deleted.trashed, format) {
-        (trashed, Format::Json) => output::json(&to_json(&trashed.unwrap_or(volume))),
-        (None, Format::Table) => println!("volume {} deleted", volume.name),
-        (Some(trashed), Format::Table) => {
+        (trashed, Format::Json | Format::Yaml) => format.print(&to_json(&trashed.unwrap_or(volume))),
+        (None, Format::Table | Format::Wide) => println!("volume {} deleted", volume.name),
+        (Some(trashed), Format::Table | Format::Wide) => {
             println!("volume {} is in the trash, and deleted in {}", volume.name, trash::left(&trashed));
             println!("to restore it: cairn volume undelete id:{}", volume.id);
         }
@@ -475,8 +504,12 @@ async fn retention_of(client: &MetaClient, volume: &meta::Volume) -> Result<u64,
     Ok(pools.iter().find(of_pool).and_then(|status| status.rules).map_or(0, |rules| rules.retention_s))
 }
 
+/// A volume by name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
 pub(crate) async fn find(client: &MetaClient, name: &str) -> Result<meta::Volume, Failure> {
-    let request = meta::GetVolumeRequest { volume: Some(reference(name)?) };
+    if name.starts_with(claims::PREFIX) {
+        return claims::find(client, name).await;
+    }
+    let request = meta::GetVolumeRequest { volume: Some(name_or_id(name)?) };
     let volume = client.get_volume(request).await?.volume;
     volume.ok_or_else(|| Failure::new(Code::NotFound, format!("there is no volume {name}")))
 }
@@ -496,15 +529,28 @@ pub(crate) async fn all(client: &MetaClient, wanted: meta::ListVolumesRequest) -
     }
 }
 
-fn changing(volume: &str) -> Result<meta::ChangeVolumeRequest, Failure> {
-    Ok(meta::ChangeVolumeRequest { volume: Some(reference(volume)?), ..Default::default() })
+fn changing(volume: meta::VolumeRef) -> meta::ChangeVolumeRequest {
+    meta::ChangeVolumeRequest { volume: Some(volume), ..Default::default() }
 }
 
 pub(super) fn by_id(id: u64) -> meta::VolumeRef {
     meta::VolumeRef { by: Some(meta::volume_ref::By::Id(id)) }
 }
 
-pub(super) fn reference(text: &str) -> Result<meta::VolumeRef, Failure> {
+/// As [`find`], but it asks the cluster only for a claim.
+pub(super) async fn reference(client: &MetaClient, text: &str) -> Result<meta::VolumeRef, Failure> {
+    if text.starts_with(claims::PREFIX) { Ok(by_id(claims::find(client, text).await?.id)) } else { name_or_id(text) }
+}
+
+pub(super) async fn references(client: &MetaClient, texts: &[String]) -> Result<Vec<meta::VolumeRef>, Failure> {
+    let mut volumes = Vec::new();
+    for text in texts {
+        volumes.push(reference(client, text).await?);
+    }
+    Ok(volumes)
+}
+
+pub(super) fn name_or_id(text: &str) -> Result<meta::VolumeRef, Failure> {
     let by = match text.strip_prefix("id:") {
         Some(id) => meta::volume_ref::By::Id(super::ids::number(id, "volume")?),
         None => meta::volume_ref::By::Name(text.to_owned()),

@@ -16,7 +16,7 @@ pub(crate) enum VolumeGroupVerb {
     Create {
         /// Group name, unique among volume groups.
         name: String,
-        /// Volume to include, by name or `id:NUMBER`; give the flag once per volume.
+        /// Volume to include, by name, `id:NUMBER` or `pvc/NAMESPACE/NAME`; give the flag once per volume.
         #[arg(long = "volume")]
         volumes: Vec<String>,
     },
@@ -26,7 +26,7 @@ pub(crate) enum VolumeGroupVerb {
     Set {
         /// Volume group name, or `id:NUMBER`.
         group: String,
-        /// Volume to include, by name or `id:NUMBER`; give the flag once per volume.
+        /// Volume to include, by name, `id:NUMBER` or `pvc/NAMESPACE/NAME`; give the flag once per volume.
         #[arg(long = "volume")]
         volumes: Vec<String>,
     },
@@ -41,14 +41,14 @@ pub(crate) async fn run(verb: VolumeGroupVerb, target: &Target) -> Outcome {
     let client = target.connect()?.0;
     match verb {
         VolumeGroupVerb::Create { name, volumes } => {
-            let volumes = references(&volumes)?;
+            let volumes = volume::references(&client, &volumes).await?;
             let request = meta::CreateVolumeGroupRequest { mutation: None, name, volumes };
             let reply = client.create_volume_group(request).await?;
             list(reply.group.as_slice(), target.output)
         }
         VolumeGroupVerb::Ls => list(&all(&client).await?, target.output),
         VolumeGroupVerb::Set { group, volumes } => {
-            let (group, volumes) = (Some(reference(&group)?), references(&volumes)?);
+            let (group, volumes) = (Some(reference(&group)?), volume::references(&client, &volumes).await?);
             let request = meta::ChangeVolumeGroupRequest { mutation: None, group, volumes };
             list(client.change_volume_group(request).await?.group.as_slice(), target.output)
         }
@@ -61,10 +61,6 @@ pub(crate) async fn run(verb: VolumeGroupVerb, target: &Target) -> Outcome {
             Ok(())
         }
     }
-}
-
-fn references(volumes: &[String]) -> Result<Vec<meta::VolumeRef>, Failure> {
-    volumes.iter().map(|volume| volume::reference(volume)).collect()
 }
 
 pub(super) fn reference(text: &str) -> Result<meta::VolumeGroupRef, Failure> {
@@ -90,16 +86,18 @@ async fn all(client: &MetaClient) -> Result<Vec<meta::VolumeGroup>, Failure> {
 
 fn list(groups: &[meta::VolumeGroup], format: Format) -> Outcome {
     let names = |group: &meta::VolumeGroup| group.volumes.iter().map(|of| of.name.clone()).collect::<Vec<_>>();
-    if format == Format::Json {
+    if format.is_structured() {
         let one = |group: &meta::VolumeGroup| {
             json!({
                 "id": group.id, "name": group.name, "created_at_s": group.created_at_s, "volumes": names(group),
             })
         };
-        output::json(&groups.iter().map(one).collect::<Vec<_>>());
+        format.print(&groups.iter().map(one).collect::<Vec<_>>());
         return Ok(());
     }
-    let rows = groups.iter().map(|group| vec![group.name.clone(), group.id.to_string(), names(group).join(",")]);
-    output::table(&["GROUP", "ID", "VOLUMES"], rows);
+    let rows = groups.iter().map(|group| {
+        vec![group.name.clone(), group.id.to_string(), names(group).join(","), output::time(group.created_at_s)]
+    });
+    format.table(&["GROUP", "ID", "VOLUMES"], &["CREATED"], rows);
     Ok(())
 }

@@ -3,19 +3,19 @@
 use cairn_csi::handle_scope;
 use cairn_keys::KeyId;
 use cairn_meta_client::MetaClient;
+use cairn_proto::claim::Claim;
 use cairn_proto::meta;
 use cairn_types::handle::Handle;
+use cairn_view::volume::{is_rekeying, parent};
 use serde_json::{Value, json};
 
-use super::{key, labels, limits, moving};
+use super::{key, labels, limits};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
-use crate::size;
+use crate::output::{self, Format, or_dash};
+use crate::{duration, size};
 
-/// A clone's parent. A volume that is moving between pools also has a parent, which is internal and not shown.
-fn parent(volume: &meta::Volume) -> Option<&meta::Parent> {
-    volume.parents.first().filter(|_| volume.moves_to != volume.pool_name)
-}
+/// Labels with this prefix name the claim and the PersistentVolume.
+const KUBERNETES_LABELS: &str = "csi.storage.k8s.io/";
 
 pub(super) fn to_json(volume: &meta::Volume) -> Value {
     let attachments: Vec<Value> = volume
@@ -23,7 +23,9 @@ pub(super) fn to_json(volume: &meta::Volume) -> Value {
         .iter()
         .map(|a| json!({"generation": a.generation, "node": a.node, "mode": a.mode().as_str_name()}))
         .collect();
+    let claim = Claim::of(&volume.labels);
     json!({
+        "namespace": claim.map(|claim| claim.namespace), "claim": claim.map(|claim| claim.name),
         "id": volume.id, "name": volume.name, "pool": volume.pool_name, "size": volume.size,
         "labels": volume.labels, "attachments": attachments, "published_nodes": volume.published_nodes,
         "created_at_s": volume.created_at_s, "snapshots": volume.snapshots,
@@ -47,8 +49,8 @@ pub(super) fn with_handle(mut object: Value, handle: Handle) -> Value {
 
 pub(super) fn one(volume: Option<meta::Volume>, verb: &str, format: Format) -> Outcome {
     let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
-    if format == Format::Json {
-        output::json(&to_json(&volume));
+    if format.is_structured() {
+        format.print(&to_json(&volume));
     } else {
         println!("volume {} {verb}: {} in pool {}", volume.name, size::show(volume.size), volume.pool_name);
     }
@@ -56,35 +58,49 @@ pub(super) fn one(volume: Option<meta::Volume>, verb: &str, format: Format) -> O
 }
 
 pub(super) async fn list(client: &MetaClient, volumes: &[meta::Volume], format: Format) -> Outcome {
-    if format == Format::Json {
+    if format.is_structured() {
         let scope = handle_scope(client).await?;
         let entry = |volume| with_handle(to_json(volume), scope.volume(volume.id));
-        output::json(&volumes.iter().map(entry).collect::<Vec<_>>());
+        format.print(&volumes.iter().map(entry).collect::<Vec<_>>());
         return Ok(());
     }
     let has_owners = volumes.iter().any(|volume| !volume.owner.is_empty());
     let rows = volumes.iter().map(|volume| {
         let nodes: Vec<&str> = volume.attachments.iter().map(|attachment| attachment.node.as_str()).collect();
-        let mut row = vec![
-            volume.name.clone(),
-            volume.id.to_string(),
-            size::show(volume.size),
-            volume.pool_name.clone(),
-            nodes.join(" "),
-            labels::shown(&volume.labels),
-        ];
-        row.extend(has_owners.then(|| volume.owner.clone()));
+        let mut labels = volume.labels.clone();
+        if format != Format::Wide && Claim::of(&volume.labels).is_some() {
+            labels.retain(|key, _| !key.starts_with(KUBERNETES_LABELS));
+        }
+        let mut row =
+            vec![volume.name.clone(), volume.id.to_string(), size::show(volume.size), volume.pool_name.clone()];
+        row.push(or_dash(nodes.join(" ")));
+        row.extend(claim_cells(volume));
+        row.push(or_dash(labels::shown(&labels)));
+        row.extend(has_owners.then(|| or_dash(&volume.owner)));
+        row.extend([
+            volume.snapshots.to_string(),
+            or_dash(parent(volume).map(|parent| format!("id:{}", parent.snapshot)).unwrap_or_default()),
+            if volume.key_id == 0 { "no" } else { "yes" }.to_owned(),
+            or_dash(limits::shown(volume.limits.as_ref())),
+            or_dash(volume.retention_s.map(duration::show).unwrap_or_default()),
+            output::time(volume.created_at_s),
+        ]);
         row
     });
-    let mut heading = vec!["VOLUME", "ID", "SIZE", "POOL", "ATTACHED TO", "LABELS"];
+    let mut heading = vec!["VOLUME", "ID", "SIZE", "POOL", "ATTACHED TO", "NAMESPACE", "CLAIM", "LABELS"];
     heading.extend(has_owners.then_some("OWNER"));
-    output::table(&heading, rows);
+    format.table(&heading, &["SNAPSHOTS", "PARENT", "ENCRYPTED", "LIMITS", "RETENTION", "CREATED"], rows);
     Ok(())
 }
 
+/// The cells for the columns NAMESPACE and CLAIM.
+pub(super) fn claim_cells(volume: &meta::Volume) -> [String; 2] {
+    Claim::of(&volume.labels).map_or(["", ""], |claim| [claim.namespace, claim.name]).map(or_dash)
+}
+
 pub(super) fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Outcome {
-    if format == Format::Json {
-        output::json(&with_handle(to_json(volume), handle));
+    if format.is_structured() {
+        format.print(&with_handle(to_json(volume), handle));
         return Ok(());
     }
     println!("name        {}", volume.name);
@@ -93,13 +109,17 @@ pub(super) fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Out
     println!("size        {} ({} bytes)", size::show(volume.size), volume.size);
     println!("sector size {}", volume.sector_bytes());
     println!("pool        {}", volume.pool_name);
+    println!("created     {}", output::time(volume.created_at_s));
+    if let Some(claim) = Claim::of(&volume.labels) {
+        println!("claim       {claim}");
+    }
     if !volume.owner.is_empty() {
         println!("owner       {}", volume.owner);
     }
     if volume.key_id != 0 {
         println!("encryption  AES-256-XTS, data key {}", KeyId(volume.key_id));
     }
-    if volume.moves_to == volume.pool_name && volume.parents.first().is_some_and(|old| old.key_id != volume.key_id) {
+    if is_rekeying(volume) {
         println!("rekey       in progress: some data is not encrypted with this key yet");
     } else if !volume.moves_to.is_empty() {
         let left =
@@ -125,7 +145,7 @@ pub(super) fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Out
         println!("limits      {limits}");
     }
     if let Some(seconds) = volume.retention_s {
-        println!("retention   {} in the trash after deletion", moving::format_duration(seconds));
+        println!("retention   {} in the trash after deletion", duration::show(seconds));
     }
     for (key, value) in &volume.labels {
         println!("label       {key}={value}");

@@ -2,38 +2,22 @@
 
 mod api;
 mod metadata;
+mod subject;
 
 use cairn_csi::DRIVER;
 use cairn_explain::{Chain, Fetched, Input, Kind, Objects, State, Storage, Subject};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use serde_json::{Value, json};
 
-use crate::admin::Target;
+use crate::admin::{Target, claims, find_volume};
 use crate::failure::{Code, Failure, Outcome};
 use crate::kube::{Scope, client};
 use crate::output::{self, Format};
 
-/// The kinds of object that can be explained.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum SubjectKind {
-    /// A PersistentVolumeClaim and the pods that use it.
-    #[value(alias = "claim", alias = "persistentvolumeclaim")]
-    Pvc,
-    /// A pod and its claims.
-    Pod,
-    /// A PersistentVolume or a Cairn volume, by name or id:NUMBER.
-    #[value(alias = "pv", alias = "persistentvolume")]
-    Volume,
-    /// A node and its attached volumes.
-    Node,
-}
-
 #[derive(Args)]
 pub(crate) struct Explain {
-    /// Kind of object.
-    kind: SubjectKind,
-    /// Name of the object.
-    name: String,
+    #[command(flatten)]
+    subject: subject::SubjectArgs,
     #[command(flatten)]
     scope: Scope,
     /// Metadata members as host:port, separated by commas. By default those of the cluster in --dir.
@@ -50,17 +34,40 @@ pub(crate) struct Explain {
 
 /// Succeeds only if every link of the chain is healthy.
 pub(crate) async fn run(asked: Explain) -> Outcome {
-    let Explain { kind, name, scope, meta, credentials, output } = asked;
+    let Explain { subject, scope, meta, credentials, output } = asked;
     let (server, namespace) = match client(&scope).await {
         Ok((client, namespace)) => (Ok(client), namespace),
-        Err(failure) => (Err(failure.message), scope.namespace.clone().unwrap_or_else(|| "default".to_owned())),
+        Err(failure) => (Err(failure.message), "default".to_owned()),
     };
-    let subject = match kind {
-        SubjectKind::Pvc => Subject::Claim { namespace, name },
-        SubjectKind::Pod => Subject::Pod { namespace, name },
-        SubjectKind::Volume => Subject::Volume { name },
-        SubjectKind::Node => Subject::Node { name },
-    };
+    let mut subject = subject.subject(scope.namespace.as_deref(), &namespace).unwrap_or_else(|error| error.exit());
+    let target = Target::new(scope.dir.clone(), meta, credentials, output);
+    target.install_credentials()?;
+    if let Subject::Volume { name } = &mut subject
+        && name.starts_with(claims::PREFIX)
+    {
+        // A provisioned volume has the name of its PersistentVolume.
+        *name = find_volume(&target.connect()?.0, name).await?.name;
+    }
+    let chain = diagnose(server, &scope, &target, subject.clone()).await?;
+    match output {
+        Format::Json | Format::Yaml => output.print(&to_json(&subject, &chain)),
+        Format::Table | Format::Wide => show(&subject, &chain),
+    }
+    verdict(&subject, &chain)
+}
+
+/// The subject's chain. Fails only if the subject does not exist.
+pub(crate) async fn chain(scope: &Scope, target: &Target, subject: Subject) -> Result<Chain, Failure> {
+    let server = client(scope).await.map(|(client, _)| client).map_err(|failure| failure.message);
+    diagnose(server, scope, target, subject).await
+}
+
+async fn diagnose(
+    server: Fetched<kube::Client>,
+    scope: &Scope,
+    target: &Target,
+    subject: Subject,
+) -> Result<Chain, Failure> {
     let (objects, is_ours) = match server {
         Ok(client) => api::objects(client, &subject).await,
         Err(why) => (Objects::unavailable(&why), false),
@@ -71,20 +78,13 @@ pub(crate) async fn run(asked: Explain) -> Outcome {
         // The cluster runs on other hosts.
         (false, _) => is_ours.then(|| "cairn up".to_owned()),
     };
-    let target = Target::new(scope.dir, meta, credentials, output);
-    target.install_credentials()?;
-    let storage = metadata::storage(&target, &subject, &objects).await;
+    let storage = metadata::storage(target, &subject, &objects).await;
     if !is_known(&subject, &objects, storage.as_ref()) {
         return Err(Failure::new(Code::NotFound, format!("there is no {subject}")));
     }
-    let here = metadata::here(&target).await;
+    let here = metadata::here(target).await;
     let input = Input { subject, driver: DRIVER.to_owned(), up, objects, storage, here };
-    let chain = cairn_explain::explain(&input);
-    match output {
-        Format::Json => output::json(&to_json(&input.subject, &chain)),
-        Format::Table => show(&input.subject, &chain),
-    }
-    verdict(&input.subject, &chain)
+    Ok(cairn_explain::explain(&input))
 }
 
 /// Whether the subject exists, or may exist because the layer that would know did not answer.

@@ -24,7 +24,6 @@ use uuid::Uuid;
 use crate::admin::Target;
 use crate::admin::moving::{self, MoveArgs, PlacementChange};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
 use crate::start::Start;
 use crate::wait::wait;
 use crate::{size, up};
@@ -104,8 +103,8 @@ pub(crate) async fn create(options: OsdCreate) -> Outcome {
         Failure::new(failure.code, format!("{failure} The same command waits for the OSD again."))
     })?;
     let (bytes, process) = (measure(&device)?, name().unwrap_or_default());
-    if options.target.output == Format::Json {
-        output::json(&json!({
+    if options.target.output.is_structured() {
+        options.target.output.print(&json!({
             "id": osd.id.0, "uuid": uuid, "host": cluster.node, "device": device.to_string_lossy(), "size": bytes,
             "process": process, "returned": returning,
         }));

@@ -75,8 +75,8 @@ pub(crate) enum TokenVerb {
         /// The cluster's directory on this host.
         #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR)]
         dir: PathBuf,
-        /// Lifetime of the token in hours, 1 to 8760.
-        #[arg(long, default_value_t = VALID_HOURS, value_parser = clap::value_parser!(u64).range(1..=24 * 365))]
+        /// Lifetime of the token in whole hours, such as 12 or 7d; at most a year.
+        #[arg(long, default_value_t = VALID_HOURS, value_parser = |text: &str| crate::duration::hours_up_to(24 * 365, text))]
         valid_hours: u64,
         /// What the hosts that join with the token may do.
         #[arg(long, value_enum, default_value = "admin")]
@@ -108,6 +108,7 @@ pub(crate) async fn init(options: Init) -> Outcome {
     let members = members(&options.members, &network)?;
     JoiningHost { node: host.node(), address, control_plane: true }.check().map_err(|error| failed(&error))?;
     check_ports(&network, &members)?;
+    let metrics_listen = host.metrics.resolve(None, mode)?;
     let node = options.orchestrator.then(|| first_node(&options, &network)).transpose()?;
     let layout = host.layout()?;
     warn_if_exposed(address, mode);
@@ -117,6 +118,7 @@ pub(crate) async fn init(options: Init) -> Outcome {
     let place = (host.zone.clone(), host.rack.clone());
     let mut cluster = Cluster::of_host(host.node(), place, members, network);
     cluster.restart_delay_ms = host.restart_delay_ms;
+    cluster.metrics_listen = metrics_listen;
     if let Some(node) = &node {
         pki::ensure(&layout, &cluster.node, node).map_err(|error| failed(&error))?;
     }

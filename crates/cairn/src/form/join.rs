@@ -40,6 +40,7 @@ pub(crate) async fn join(options: Join) -> Outcome {
     host.check_fresh()?;
     // Only the reply says which mode the cluster has.
     check_exposure(address, host.insecure_listen, SecurityMode::Enforced)?;
+    host.metrics.resolve(None, SecurityMode::Enforced)?;
     if address.is_loopback() && !token.endpoint.ip().is_loopback() {
         let message = format!("the other hosts cannot reach {address}; name an address that they reach with --address");
         return Err(Failure::new(Code::Failed, message));
@@ -66,6 +67,7 @@ pub(crate) async fn join(options: Join) -> Outcome {
     }
     let network = Network { address, base_port, insecure_listen: host.insecure_listen, door: false };
     check_ports(&network, &reply.members)?;
+    let metrics_listen = host.metrics.resolve(None, mode)?;
     let node = reply.seat.as_ref().map(|seat| seat.orchestrator(&network));
     node.iter().try_for_each(check_node)?;
     warn_if_exposed(address, mode);
@@ -77,6 +79,7 @@ pub(crate) async fn join(options: Join) -> Outcome {
     let place = (host.zone.clone(), host.rack.clone());
     let mut cluster = Cluster::of_host(joining.node, place, reply.members, network);
     cluster.restart_delay_ms = host.restart_delay_ms;
+    cluster.metrics_listen = metrics_listen;
     cluster.trust = reply.enrolment.as_ref().map(|enrolment| enrolment.trust).unwrap_or_default();
     if let (Some(seat), Some(node)) = (&reply.seat, &node) {
         seat.credentials.install(&layout, node).map_err(|error| failed(&error))?;

@@ -73,8 +73,10 @@ pub(crate) struct HostArgs {
     #[arg(long)]
     insecure_listen: bool,
     /// Delay in milliseconds before a daemon that exited is restarted.
-    #[arg(long, default_value_t = cairn_host::cluster::DEFAULT_RESTART_DELAY_MS)]
+    #[arg(long, default_value_t = cairn_host::cluster::DEFAULT_RESTART_DELAY_MS, value_parser = crate::duration::millis)]
     restart_delay_ms: u64,
+    #[command(flatten)]
+    metrics: up::metrics::MetricsArgs,
 }
 
 impl HostArgs {

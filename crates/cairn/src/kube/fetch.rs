@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::resources::{Catalogue, Resource};
 use super::{Scope, connect};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output;
+use crate::output::{self, yaml::document as yaml};
 
 /// How objects are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -151,7 +151,7 @@ impl Printed<'_> {
 
     fn change(&mut self, answer: &Value) {
         match self.query.form {
-            Form::Json => output::json(answer),
+            Form::Json => output::Format::Json.print(answer),
             Form::Yaml if self.query.watch => print!("---\n{}", yaml(answer)),
             Form::Yaml => print!("{}", yaml(answer)),
             Form::Name => {
@@ -187,10 +187,6 @@ impl Printed<'_> {
         }
         print!("{}", output::aligned(&lines, &mut self.widths));
     }
-}
-
-fn yaml(value: &Value) -> String {
-    serde_yaml_ng::to_string(value).expect("JSON is YAML")
 }
 
 fn cell(value: &Value) -> String {

@@ -65,8 +65,9 @@ pub(crate) enum Verb {
         target: Vec<String>,
         #[command(flatten)]
         scope: Scope,
-        /// Seconds to wait for the deletion.
-        #[arg(long, default_value_t = 60)]
+        /// How long to wait for the deletion, such as 90s or 5m. A number alone means seconds.
+        #[arg(long, visible_alias = "timeout", value_name = "DURATION", default_value = "60s")]
+        #[arg(value_parser = crate::duration::timeout)]
         timeout_s: u64,
         /// Show what would be deleted without deleting it.
         #[arg(long)]

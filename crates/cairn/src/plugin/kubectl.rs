@@ -9,6 +9,7 @@ use kube::ResourceExt;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
+use tokio::task::JoinHandle;
 
 use super::route::{Options, Place};
 use crate::failure::{Code, Failure};
@@ -20,8 +21,8 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Ends kubectl when standard input closes, so that no open port outlives a plugin that was killed.
 const FORWARD_GUARD: &str = r#"trap '' HUP INT TERM; kubectl "$@" & exec >&-; read -r _; kill -KILL $! 2> /dev/null"#;
 
-/// A running container.
-#[derive(Debug, PartialEq, Eq)]
+/// A container of one of Cairn's pods.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PodContainer {
     pub(super) namespace: String,
     pub(super) pod: String,
@@ -30,17 +31,50 @@ pub(super) struct PodContainer {
     pub(super) can_lend: bool,
 }
 
+/// Whether the user sees kubectl's errors.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stderr {
+    Shown,
+    Hidden,
+}
+
+impl From<Stderr> for Stdio {
+    fn from(stderr: Stderr) -> Self {
+        if stderr == Stderr::Shown { Self::inherit() } else { Self::null() }
+    }
+}
+
+/// A port forward to a metadata member. It ends when this is dropped.
+pub(super) struct Forward {
+    pub(super) pod: String,
+    /// On loopback.
+    pub(super) address: String,
+    /// Reads kubectl's output, which ends when kubectl does.
+    reader: JoinHandle<std::io::Result<u64>>,
+    _guard: Child,
+}
+
+impl Forward {
+    pub(super) fn has_ended(&self) -> bool {
+        self.reader.is_finished()
+    }
+}
+
 #[derive(Deserialize)]
 struct PodList {
     items: Vec<Pod>,
 }
 
+/// kubectl's flags for the user's choice of cluster.
+pub(super) fn flags(options: &Options) -> Vec<String> {
+    let named = [("kubeconfig", &options.kubeconfig), ("context", &options.context)];
+    named.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?))).collect()
+}
+
 /// kubectl with the user's choice of cluster. It is killed when dropped.
 pub(super) fn command(options: &Options) -> Command {
     let mut command = Command::new("kubectl");
-    command.args(options.kubeconfig.iter().map(|file| format!("--kubeconfig={file}")));
-    command.args(options.context.iter().map(|context| format!("--context={context}")));
-    command.kill_on_drop(true);
+    command.args(flags(options)).kill_on_drop(true);
     command
 }
 
@@ -57,6 +91,24 @@ pub(super) async fn capture(command: &mut Command, failed: &str) -> Result<Vec<u
 
 /// At least one container.
 pub(super) async fn find(options: &Options, place: &Place) -> Result<Vec<PodContainer>, Failure> {
+    choose(&pods(options, place).await?, place).map_err(|message| Failure::new(Code::Unreachable, message))
+}
+
+/// Every metadata member, including those that may start later, and those among them that [`find`] returns.
+pub(super) async fn all_members(options: &Options) -> Result<(Vec<PodContainer>, Vec<PodContainer>), Failure> {
+    let pods = pods(options, &Place::Meta).await?;
+    let running = choose(&pods, &Place::Meta).map_err(|message| Failure::new(Code::Unreachable, message))?;
+    let member = |pod: &Pod| Some(of(pod, pod.spec.as_ref()?.containers.iter().find(|one| one.name == "meta")?));
+    Ok((pods.iter().filter_map(member).collect(), running))
+}
+
+fn of(pod: &Pod, container: &Container) -> PodContainer {
+    let namespace = pod.namespace().unwrap_or_default();
+    let can_lend = container.env.iter().flatten().any(|variable| variable.name == MEMBER_ENV);
+    PodContainer { namespace, pod: pod.name_any(), container: container.name.clone(), can_lend }
+}
+
+async fn pods(options: &Options, place: &Place) -> Result<Vec<Pod>, Failure> {
     let mut get = command(options);
     get.args(["get", "pods", "--output=json"]);
     match place {
@@ -69,7 +121,7 @@ pub(super) async fn find(options: &Options, place: &Place) -> Result<Vec<PodCont
     let json =
         capture(&mut get, "cannot list Cairn's pods; check --context, and name Cairn's namespace with -n").await?;
     let list: PodList = serde_json::from_slice(&json).map_err(Failure::while_("cannot read kubectl's list of pods"))?;
-    choose(&list.items, place).map_err(|message| Failure::new(Code::Unreachable, message))
+    Ok(list.items)
 }
 
 /// The containers of ready pods, or else all that run: a pod on a lost node still shows its containers as running.
@@ -93,9 +145,7 @@ fn choose(pods: &[Pod], place: &Place) -> Result<Vec<PodContainer>, String> {
         let Some(container) = spec.containers.iter().filter(fits).find(runs) else { continue };
         let is_ready = pod.metadata.deletion_timestamp.is_none()
             && status.conditions.iter().flatten().any(|one| one.type_ == "Ready" && one.status == "True");
-        let namespace = pod.namespace().unwrap_or_default();
-        let can_lend = container.env.iter().flatten().any(|variable| variable.name == MEMBER_ENV);
-        let found = PodContainer { namespace, pod: pod.name_any(), container: container.name.clone(), can_lend };
+        let found = of(pod, container);
         if is_ready { ready.push(found) } else { others.push(found) }
     }
     [ready, others].into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
@@ -110,26 +160,39 @@ fn choose(pods: &[Pod], place: &Place) -> Result<Vec<PodContainer>, String> {
 
 /// An admin credential with this name from the first member that answers. `None` if security is off. Also if none answers:
 /// the command may need no credential, and otherwise its own error says so.
-pub(super) async fn borrow(options: &Options, members: &[PodContainer], name: &str) -> Option<Loan> {
+pub(super) async fn borrow(options: &Options, members: &[PodContainer], name: &str, stderr: Stderr) -> Option<Loan> {
     for member in members.iter().filter(|member| member.can_lend) {
         let mut exec = command(options);
         exec.args(["exec", "--namespace", &member.namespace, "--container", &member.container, &member.pod]);
-        exec.args(["--", "cairn", "pod-identity", "lend", name]).stdin(Stdio::null());
+        exec.args(["--", "cairn", "pod-identity", "lend", name]).stdin(Stdio::null()).stderr(stderr);
         match capture(&mut exec, "cannot get an admin credential; this needs the permission pods/exec").await {
             Ok(line) => return Loan::from_line(&line),
-            Err(failure) => eprintln!("{}: {failure}", member.pod),
+            Err(failure) if stderr == Stderr::Shown => eprintln!("{}: {failure}", member.pod),
+            Err(_) => {}
         }
     }
     None
 }
 
-/// A loopback address that leads to a metadata member until the child is dropped.
-pub(super) async fn forward(options: &Options, member: &PodContainer) -> Result<(Child, String), Failure> {
+/// The forwards that could be opened: at least one.
+pub(super) async fn forward_all(
+    options: &Options,
+    members: &[PodContainer],
+    stderr: Stderr,
+) -> Result<Vec<Forward>, Failure> {
+    let forwards = futures::future::join_all(members.iter().map(|member| forward(options, member, stderr))).await;
+    match forwards.iter().any(Result::is_ok) {
+        true => Ok(forwards.into_iter().flatten().collect()),
+        false => forwards.into_iter().collect(),
+    }
+}
+
+pub(super) async fn forward(options: &Options, member: &PodContainer, stderr: Stderr) -> Result<Forward, Failure> {
     let mut forward = command(options);
     forward.args(["port-forward", "--address=127.0.0.1", "--namespace", &member.namespace, &member.pod]);
     let mut guard = Command::new("sh");
     guard.args(["-c", FORWARD_GUARD, "sh"]).args(forward.arg(format!(":{META_PORT}")).as_std().get_args());
-    let mut child = spawn(guard.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+    let mut child = spawn(guard.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr))?;
     let mut stdout = BufReader::new(child.stdout.take().expect("it is piped"));
     let mut line = String::new();
     // Whatever went wrong leaves the line without an address.
@@ -139,8 +202,8 @@ pub(super) async fn forward(options: &Options, member: &PodContainer) -> Result<
         Failure::new(Code::Unreachable, message)
     })?;
     // kubectl prints a line for each connection.
-    tokio::spawn(async move { tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await });
-    Ok((child, address.to_owned()))
+    let reader = tokio::spawn(async move { tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await });
+    Ok(Forward { pod: member.pod.clone(), address: address.to_owned(), reader, _guard: child })
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 use clap::ArgMatches;
 
 /// Commands that run in a pod, apart from the exceptions in [`route`].
-const IN_CLUSTER: [&str; 19] = [
+const IN_CLUSTER: [&str; 20] = [
+    "doctor",
     "status",
     "health",
     "volume",
@@ -25,6 +26,9 @@ const IN_CLUSTER: [&str; 19] = [
     "tenant",
 ];
 
+/// Commands that run on this machine. All but `example` and `support-bundle` reach the members through port forwards.
+const LOCAL: [&str; 7] = ["explain", "example", "df", "version", "top", "dashboard", "support-bundle"];
+
 /// The plugin's own options.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Options {
@@ -42,6 +46,14 @@ pub(super) enum Route {
     Forwarded,
     /// The same, with the user's credentials for the API server.
     Explain,
+    /// As [`Self::Forwarded`], and it also succeeds without a cluster.
+    Version,
+    /// As [`Self::Forwarded`], for hours.
+    Session,
+    /// The same, with the user's credentials for the API server.
+    Dashboard,
+    /// On this machine. It calls kubectl itself, so it works while no member runs.
+    SupportBundle,
     Exec(Place, Transfer),
 }
 
@@ -62,11 +74,11 @@ pub(super) enum Transfer {
 }
 
 pub(super) fn is_offered(command: &str) -> bool {
-    IN_CLUSTER.contains(&command) || ["explain", "example"].contains(&command)
+    IN_CLUSTER.contains(&command) || LOCAL.contains(&command)
 }
 
-/// Takes the options out, wherever they stand before `--`. After `explain`, `-n` is that command's own, and so is
-/// `--node` after `security`.
+/// Takes the options out, wherever they stand before `--`. After `explain` or `top`, the namespace is that command's own,
+/// and so is `--node` after `security`.
 pub(super) fn split(args: impl IntoIterator<Item = String>) -> Result<(Options, Vec<String>), String> {
     let (mut options, mut rest, mut args) = (Options::default(), Vec::new(), args.into_iter());
     while let Some(arg) = args.next() {
@@ -75,7 +87,9 @@ pub(super) fn split(args: impl IntoIterator<Item = String>) -> Result<(Options, 
             None => arg.split_once('=').map_or((arg.as_str(), None), |(name, value)| (name, Some(value))),
         };
         let option = match name {
-            "-n" | "--namespace" if rest.first().is_none_or(|first| first != "explain") => &mut options.namespace,
+            "-n" | "--namespace" if rest.first().is_none_or(|first| first != "explain" && first != "top") => {
+                &mut options.namespace
+            }
             "--context" => &mut options.context,
             "--kubeconfig" => &mut options.kubeconfig,
             "--node" if rest.first().is_none_or(|first| first != "security") => &mut options.node,
@@ -117,7 +131,15 @@ pub(super) fn route(command: &ArgMatches, node: Option<&str>) -> Result<Route, S
     Ok(match (noun, verb) {
         ("example", _) | ("key", "generate") => Route::Offline,
         ("explain", _) => Route::Explain,
-        ("meta", "backup") | ("upgrade", "finalize") | ("security", "issue") => Route::Forwarded,
+        ("df" | "version" | "top" | "dashboard" | "support-bundle", _) if node.is_some() => {
+            return Err(format!("`{name}` covers the whole cluster; leave out --node"));
+        }
+        ("support-bundle", _) => Route::SupportBundle,
+        ("version", _) if matches.get_flag("client") => Route::Offline,
+        ("version", _) => Route::Version,
+        ("top", _) => Route::Session,
+        ("dashboard", _) => Route::Dashboard,
+        ("df", _) | ("meta", "backup") | ("upgrade", "finalize") | ("security", "issue") => Route::Forwarded,
         ("security", "enrol" | "renew") => {
             return Err("pods enrol and renew their certificates by themselves".to_owned());
         }
@@ -128,7 +150,7 @@ pub(super) fn route(command: &ArgMatches, node: Option<&str>) -> Result<Route, S
         ("upgrade", "host") => return Err("the daemons are upgraded with `helm upgrade`".to_owned()),
         ("osd" | "meta", "") | ("meta", "restore") => return unavailable(),
         ("disk", _) | ("osd", "verify") => Route::Exec(Place::Osd(on_node()?), Transfer::None),
-        ("volume", "attach") => Route::Exec(Place::Attach(on_node()?), Transfer::None),
+        ("doctor", _) | ("volume", "attach") => Route::Exec(Place::Attach(on_node()?), Transfer::None),
         ("volume", "import") => Route::Exec(anywhere(), Transfer::Import(file())),
         ("volume", "export") => Route::Exec(anywhere(), Transfer::Export(file())),
         _ if IN_CLUSTER.contains(&noun) => Route::Exec(anywhere(), Transfer::None),
@@ -168,6 +190,7 @@ mod tests {
     fn explain_keeps_its_own_namespace() {
         let (options, rest) = split(words("-nstorage explain pvc data -n shop")).unwrap();
         assert_eq!((options.namespace.as_deref(), rest), (Some("storage"), words("explain pvc data -n shop")));
+        assert_eq!(split(words("-n storage top --namespace shop")).unwrap().1, words("top --namespace shop"));
     }
 
     #[test]
@@ -190,8 +213,23 @@ mod tests {
         assert_eq!(routed("volume flatten v --node a"), exec(Place::Attach("a".into()), Transfer::None));
         assert_eq!(routed("--node a disk ls"), exec(Place::Osd("a".into()), Transfer::None));
         assert_eq!([routed("meta backup f"), routed("upgrade finalize")], [Ok(Route::Forwarded), Ok(Route::Forwarded)]);
-        for line in ["disk ls", "reset --yes", "up", "upgrade host", "meta restore f", "osd create /dev/x", "get pods"]
-        {
+        assert_eq!(
+            ["top", "dashboard", "df", "support-bundle f"].map(routed),
+            [Route::Session, Route::Dashboard, Route::Forwarded, Route::SupportBundle].map(Ok)
+        );
+        assert_eq!([routed("version"), routed("version --client")], [Ok(Route::Version), Ok(Route::Offline)]);
+        assert_eq!(routed("--node a doctor"), exec(Place::Attach("a".into()), Transfer::None));
+        for line in [
+            "doctor",
+            "top --node a",
+            "disk ls",
+            "reset --yes",
+            "up",
+            "upgrade host",
+            "meta restore f",
+            "osd create /dev/x",
+            "get pods",
+        ] {
             assert!(routed(line).is_err(), "{line}");
         }
     }
@@ -208,6 +246,8 @@ mod tests {
             command.get_subcommands().for_each(|command| check(noun, command));
         }
         let cli = crate::Cli::command();
-        IN_CLUSTER.iter().for_each(|name| check(name, cli.find_subcommand(name).unwrap()));
+        let names =
+            IN_CLUSTER.iter().chain(&LOCAL).filter(|name| !["explain", "example", "top", "dashboard"].contains(name));
+        names.for_each(|name| check(name, cli.find_subcommand(name).unwrap()));
     }
 }

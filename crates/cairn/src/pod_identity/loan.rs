@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 
-use cairn_identity::Credentials;
+use cairn_identity::{Credentials, Policy};
 use cairn_types::security::Role;
 use tempfile::TempDir;
 
@@ -14,16 +14,16 @@ use crate::failure::{Code, Failure, Outcome};
 /// Set for a command whose standard input begins with a line that holds a loan.
 pub(crate) const ON_STDIN_ENV: &str = "CAIRN_CREDENTIALS_ON_STDIN";
 
-const FILES: [&str; 4] = ["key.pem", "cert.pem", "ca.pem", "policy.json"];
+pub(crate) const FILES: [&str; 4] = ["key.pem", "cert.pem", "ca.pem", "policy.json"];
 /// The command cannot renew its certificate, so this bounds how long it can open new connections.
 const LIFETIME_S: u64 = 24 * 3600;
 const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// The files of a credential directory.
-pub(crate) struct Loan(BTreeMap<String, String>);
+pub(crate) struct Loan(pub(crate) BTreeMap<String, String>);
 
 /// A private directory that is in memory, if the system has such a filesystem.
-pub(super) fn scratch_dir() -> Result<TempDir, Failure> {
+pub(crate) fn scratch_dir() -> Result<TempDir, Failure> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("cairn-").permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
     let dir = builder.tempdir_in("/dev/shm").or_else(|_| builder.tempdir());
@@ -34,15 +34,32 @@ impl Loan {
     /// `None` while security is off.
     fn signed_by(member: &Credentials, name: &str) -> Result<Option<Self>, Failure> {
         let Some(own) = member.current()? else { return Ok(None) };
+        Self::sign(member, (Role::Admin, name), &own.policy, LIFETIME_S).map(Some)
+    }
+
+    /// A credential with a new key.
+    pub(super) fn sign(
+        member: &Credentials,
+        principal: (Role, &str),
+        policy: &Policy,
+        lifetime_s: u64,
+    ) -> Result<Self, Failure> {
         let dir = scratch_dir()?;
-        sign_into(member, &Credentials::unloaded(dir.path()), (Role::Admin, name), &own.policy, LIFETIME_S)?;
+        sign_into(member, &Credentials::unloaded(dir.path()), principal, policy, lifetime_s)?;
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).map(|text| (name.to_owned(), text));
         let files = FILES.into_iter().map(read).collect::<Result<_, _>>();
-        Ok(Some(Self(files.map_err(Failure::while_("cannot read the new credential"))?)))
+        Ok(Self(files.map_err(Failure::while_("cannot read the new credential"))?))
     }
 
     pub(crate) fn from_line(line: &[u8]) -> Option<Self> {
-        let files: BTreeMap<String, String> = serde_json::from_slice(line).ok()?;
+        Self::from_files(serde_json::from_slice(line).ok()?)
+    }
+
+    pub(super) fn into_files(self) -> BTreeMap<String, String> {
+        self.0
+    }
+
+    pub(super) fn from_files(files: BTreeMap<String, String>) -> Option<Self> {
         FILES.iter().all(|name| files.contains_key(*name)).then_some(Self(files))
     }
 
@@ -51,7 +68,7 @@ impl Loan {
     }
 
     /// The files are removed again at once. What was loaded from them stays in use.
-    fn load(&self) -> Result<Arc<Credentials>, Failure> {
+    pub(super) fn load(&self) -> Result<Arc<Credentials>, Failure> {
         let dir = scratch_dir()?;
         let written = FILES.iter().try_for_each(|name| std::fs::write(dir.path().join(name), &self.0[*name]));
         written.map_err(Failure::while_("cannot load the admin credential"))?;

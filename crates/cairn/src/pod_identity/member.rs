@@ -25,7 +25,7 @@ use crate::failure::{Code, Failure, Outcome};
 /// The chart's `security.mode`.
 const MODE_ENV: &str = "CAIRN_POD_SECURITY";
 /// How often a member checks that the objects still exist. A change of its policy is written at once.
-const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// More steps in a row mean that two members undo each other's.
 const MAX_STEPS: usize = 8;
 
@@ -58,6 +58,14 @@ pub(super) fn sign_into(
     let key = target.key()?;
     let grant = Grant { principal: &principal, public_key: key.public_key(), epoch, now_s: now_s(), lifetime_s };
     Ok(target.enrol(&member.authority().sign(&policy.signer, &grant)?, policy)?)
+}
+
+/// Whether a credential that a member has signed is still as current as this member's own.
+pub(super) fn follows(signed: &Identity, own: &Identity) -> bool {
+    let shares_root = signed.policy.roots.iter().any(|root| own.policy.roots.contains(root));
+    // A certificate from before a revocation stays invalid when its principal is reinstated.
+    let is_recent = signed.certificate.caller.issued >= own.certificate.caller.issued && !is_renewal_due(signed);
+    (signed.policy.serial > own.policy.serial && shares_root) || (signed.policy == own.policy && is_recent)
 }
 
 impl Member {
@@ -141,13 +149,7 @@ impl Member {
     fn update_admin(&self) -> Outcome {
         let Some(own) = self.meta.reload()? else { return Ok(()) };
         let policy = &own.policy;
-        let is_current = |admin: Arc<Identity>| {
-            let shares_root = admin.policy.roots.iter().any(|root| policy.roots.contains(root));
-            // A certificate from before a revocation stays invalid when its principal is reinstated.
-            let is_recent = admin.certificate.caller.issued >= own.certificate.caller.issued && !is_renewal_due(&admin);
-            (admin.policy.serial > policy.serial && shares_root) || (admin.policy == *policy && is_recent)
-        };
-        if self.admin.reload().ok().flatten().is_some_and(is_current) {
+        if self.admin.reload().ok().flatten().is_some_and(|admin| follows(&admin, &own)) {
             return Ok(());
         }
         sign_into(&self.meta, &self.admin, (Role::Admin, &self.name), policy, policy.lifetime_s)
@@ -249,7 +251,7 @@ fn new_ca(mode: SecurityMode) -> Result<(Policy, Keys), Failure> {
 }
 
 /// Creates or replaces an object. `false`: another member has written it since it was read.
-async fn write<K>(api: &Api<K>, object: &K) -> Result<bool, Failure>
+pub(super) async fn write<K>(api: &Api<K>, object: &K) -> Result<bool, Failure>
 where
     K: Resource + Clone + Serialize + DeserializeOwned + std::fmt::Debug,
 {

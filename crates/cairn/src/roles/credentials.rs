@@ -1,21 +1,14 @@
-//! A daemon's TLS credentials: their flags, their renewal, and the revocations for its metrics endpoint.
+//! A daemon's TLS credentials: their flags and their renewal.
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cairn_identity::{CREDENTIALS_ENV, Credentials};
 use cairn_meta_client::renewal::{self, Enrolment};
-use cairn_meta_client::{MapWatch, MetaClient};
-use cairn_metrics::RevocationCheck;
 use clap::Args;
-use tokio::sync::OnceCell;
 
 use crate::failure::{Code, Failure};
 use crate::security::credentials::{directory_parser, is_out_of_date, named};
-
-/// How long the first scrape with TLS waits for the cluster map. Metrics must stay readable during an outage.
-const FIRST_MAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The credential flags of a daemon.
 #[derive(Args, Clone)]
@@ -54,26 +47,4 @@ impl CredentialArgs {
         let enrolment = enrolment.map(|(token, roots)| Enrolment { token, roots });
         tokio::spawn(renewal::keep_renewed(seeds, credentials, enrolment));
     }
-}
-
-/// Reads revocations from the cluster map. The watch starts with the first scrape that uses TLS, so a daemon that is not
-/// scraped pays nothing.
-pub(super) fn revocation_check(seeds: Vec<String>) -> RevocationCheck {
-    let shared = Arc::new((seeds, OnceCell::new()));
-    Arc::new(move |caller| {
-        let shared = Arc::clone(&shared);
-        Box::pin(async move {
-            let (seeds, maps) = &*shared;
-            let maps = maps.get_or_init(|| watch_map(seeds)).await;
-            maps.as_ref().is_some_and(|maps| maps.borrow().security.is_revoked(&caller))
-        })
-    })
-}
-
-async fn watch_map(seeds: &[String]) -> Option<MapWatch> {
-    let mut maps = MetaClient::new(seeds).ok()?.watch_map();
-    if tokio::time::timeout(FIRST_MAP_TIMEOUT, maps.changed()).await.is_err() {
-        tracing::warn!("the metrics endpoint knows no revocations until the metadata service answers");
-    }
-    Some(maps)
 }

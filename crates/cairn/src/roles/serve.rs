@@ -1,11 +1,11 @@
 //! What runs beside every daemon: its runtime, its metrics endpoint, the renewal of its certificate, and signal handling.
 
+use cairn_host::metrics::revocation_check;
 use cairn_metrics::Access;
 use clap::error::ErrorKind;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
-use super::credentials::revocation_check;
 use super::{CommonArgs, runtime};
 use crate::failure::{Code, Failure, Outcome};
 
@@ -42,7 +42,8 @@ impl Daemon {
         if let Some(Err(error)) = self.flags.metrics.as_ref().map(|listen| listen.check(credentials.is_some())) {
             clap::Error::raw(ErrorKind::ValueValidation, format!("invalid value for --metrics: {error}\n")).exit();
         }
-        let is_revoked = (!self.map_seeds.is_empty()).then(|| revocation_check(self.map_seeds.clone()));
+        let is_revoked =
+            (!self.map_seeds.is_empty()).then(|| revocation_check(self.map_seeds.clone(), credentials.clone()));
         Ok(Access { credentials, is_revoked })
     }
 
@@ -70,7 +71,7 @@ impl Daemon {
         let access = self.install_credentials().map_err(|failure| failure.message)?;
         let credentials = access.credentials.clone();
         if let Some(listen) = self.flags.metrics {
-            let metrics = cairn_metrics::Metrics::new(self.name);
+            let metrics = cairn_metrics::Metrics::of_daemon(self.name, env!("CAIRN_VERSION"), credentials.clone());
             cairn_metrics::install(&metrics);
             let served = metrics.serve(listen, access, stop.clone());
             // The daemon keeps running if its metrics endpoint fails.

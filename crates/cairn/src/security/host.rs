@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::admin::Target;
 use crate::failure::{Code, Failure, Outcome};
 use crate::form::{self, VALID_HOURS};
-use crate::output::{self, Format};
+use crate::output::Format;
 use crate::up;
 
 fn failed(error: impl ToString) -> Failure {
@@ -50,8 +50,8 @@ pub(crate) async fn enable(target: &Target) -> Outcome {
         }
     }
     let mode = mode.max(SecurityMode::Permissive);
-    if target.output == Format::Json {
-        output::json(&json!({"mode": mode, "token": token}));
+    if target.output.is_structured() {
+        target.output.print(&json!({"mode": mode, "token": token}));
     } else if mode == SecurityMode::Enforced {
         println!("security is enforced already");
     } else {
@@ -126,8 +126,10 @@ pub(crate) async fn enrol(target: &Target, token: &str) -> Outcome {
     let roles = enrolment.install(&layout).map_err(failed)?;
     let principals: Vec<String> = roles.iter().map(|role| format!("{role}:{}", cluster.node)).collect();
     match target.output {
-        Format::Json => output::json(&json!({"host": cluster.node, "mode": enrolment.mode, "principals": principals})),
-        Format::Table => println!("host `{}` is enrolled as {}", cluster.node, principals.join(", ")),
+        Format::Json | Format::Yaml => {
+            target.output.print(&json!({"host": cluster.node, "mode": enrolment.mode, "principals": principals}))
+        }
+        Format::Table | Format::Wide => println!("host `{}` is enrolled as {}", cluster.node, principals.join(", ")),
     }
     Ok(())
 }
@@ -165,8 +167,8 @@ pub(crate) async fn replace_ca(target: &Target, yes: bool) -> Outcome {
     let root = security::replace_ca(&layout, &cluster).map_err(failed)?;
     let token = cluster.network.as_ref().map(|_| form::invite(&layout, &cluster, VALID_HOURS, Trust::Admin));
     let token = token.transpose()?.map(|token| token.to_string());
-    if target.output == Format::Json {
-        output::json(&json!({"root": root.id, "token": token}));
+    if target.output.is_structured() {
+        target.output.print(&json!({"root": root.id, "token": token}));
         return Ok(());
     }
     println!("created the storage CA {}, with TLS enforced; run `cairn up` on this host", root.id);

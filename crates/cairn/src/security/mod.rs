@@ -14,11 +14,9 @@ use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
 use cairn_proto::meta::change_security_request::Change;
 use cairn_types::security::{Principal, SecurityMode};
-use cairn_units::{LargestUnit, parse_seconds};
 use clap::Subcommand;
 use tokio::time::Instant;
 
-use crate::admin::moving::format_duration;
 use crate::admin::{Target, report};
 use crate::failure::{Failure, Outcome};
 
@@ -92,11 +90,8 @@ pub(crate) enum SecurityVerb {
     },
 }
 
-/// Parses `90`, `90s`, `10m`, `12h` or `30d` as seconds.
 fn duration(text: &str) -> Result<u64, String> {
-    let seconds = text.parse().ok().or_else(|| parse_seconds(text, LargestUnit::Week));
-    let seconds = seconds.filter(|seconds| (1..=u64::from(u32::MAX)).contains(seconds));
-    seconds.ok_or_else(|| format!("`{text}` is not a duration; write one such as 90s, 12h or 30d"))
+    crate::duration::up_to(u32::MAX.into(), text)
 }
 
 pub(crate) async fn run(verb: SecurityVerb, target: &Target) -> Outcome {
@@ -115,7 +110,7 @@ pub(crate) async fn run(verb: SecurityVerb, target: &Target) -> Outcome {
         SecurityVerb::ReplaceCa { yes } => host::replace_ca(target, yes).await,
         SecurityVerb::Set { certificate_lifetime } => {
             let reply = change(&target.connect()?.0, Change::SetLifetimeS(certificate_lifetime), false).await?;
-            let text = format!("new certificates are valid for {}", format_duration(certificate_lifetime));
+            let text = format!("new certificates are valid for {}", crate::duration::show(certificate_lifetime));
             report::print(target.output, show::policy_json(&reply.policy.unwrap_or_default()), &[], &text);
             Ok(())
         }

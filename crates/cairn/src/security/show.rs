@@ -8,15 +8,9 @@ use serde_json::{Value, json};
 
 use super::{credentials, read_status};
 use crate::admin::Target;
-use crate::admin::moving::format_duration;
 use crate::failure::Outcome;
-use crate::output::{self, Format};
-
-/// Formats seconds since 1970 as UTC.
-pub(super) fn time(seconds: u64) -> String {
-    let time = i64::try_from(seconds).ok().and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
-    time.map_or_else(|| seconds.to_string(), |time| time.to_string())
-}
+use crate::output;
+pub(super) use crate::output::time;
 
 pub(super) fn policy_json(policy: &meta::SecurityPolicy) -> Value {
     json!({
@@ -52,7 +46,7 @@ pub(super) async fn status(target: &Target) -> Outcome {
     let status = read_status(&target.connect()?.0).await?;
     let policy = status.policy.clone().unwrap_or_default();
     let caller = credentials::caller();
-    if target.output == Format::Json {
+    if target.output.is_structured() {
         let mut object = policy_json(&policy);
         let credential = |known: &meta::Credential| {
             json!({
@@ -69,7 +63,7 @@ pub(super) async fn status(target: &Target) -> Outcome {
         object["revoked"] = status.revoked.iter().map(revocation).collect();
         object["waiting_for"] = json!(status.waiting_for);
         object["restored_at_s"] = json!((status.restored_at_s != 0).then_some(status.restored_at_s));
-        output::json(&object);
+        target.output.print(&object);
         return Ok(());
     }
     let mode = policy.security_mode();
@@ -84,7 +78,7 @@ pub(super) async fn status(target: &Target) -> Outcome {
     }
     println!("caller       {}", caller.map_or_else(|| "plaintext".to_owned(), |caller| caller.to_string()));
     println!("CA           {}", policy.signer);
-    println!("lifetime     {}", format_duration(policy.lifetime_s));
+    println!("lifetime     {}", crate::duration::show(policy.lifetime_s));
     if policy.roots.len() > 1 {
         println!("rotation     {}; continue with `cairn security rotate-ca`", rotation_step(&policy));
     }
@@ -119,7 +113,7 @@ pub(super) async fn audit(target: &Target, mut after: u64) -> Outcome {
         after = last.id;
         events.extend(page);
     }
-    if target.output == Format::Json {
+    if target.output.is_structured() {
         let given = |text: &String| (!text.is_empty()).then(|| text.clone());
         let entry = |event: &meta::AuditEvent| {
             json!({
@@ -127,16 +121,19 @@ pub(super) async fn audit(target: &Target, mut after: u64) -> Outcome {
                 "target": event.target, "error": given(&event.error), "request_id": given(&event.request_id),
             })
         };
-        output::json(&events.iter().map(entry).collect::<Vec<_>>());
+        target.output.print(&events.iter().map(entry).collect::<Vec<_>>());
         return Ok(());
     }
     let row = |event: meta::AuditEvent| {
         let principal = if event.principal.is_empty() { "(plaintext)".to_owned() } else { event.principal };
         let result = if event.error.is_empty() { "done".to_owned() } else { format!("refused: {}", event.error) };
-        // A refused call's target is the caller's own text, which must not forge a line.
-        let printable = |text: String| text.replace(char::is_control, "?");
-        [event.id.to_string(), time(event.at_s), principal, event.action, event.target, result].map(printable).to_vec()
+        let request = output::or_dash(event.request_id);
+        vec![event.id.to_string(), time(event.at_s), principal, event.action, event.target, result, request]
     };
-    output::table(&["ID", "TIME", "PRINCIPAL", "ACTION", "TARGET", "RESULT"], events.into_iter().map(row));
+    target.output.table(
+        &["ID", "TIME", "PRINCIPAL", "ACTION", "TARGET", "RESULT"],
+        &["REQUEST"],
+        events.into_iter().map(row),
+    );
     Ok(())
 }

@@ -8,6 +8,7 @@ use cairn_host::{Cluster, ClusterOptions, Layout};
 use cairn_types::security::SecurityMode;
 use clap::Args;
 
+use super::metrics::MetricsArgs;
 use crate::failure::{Code, Failure, Outcome};
 use crate::form::{self, Security};
 use crate::size;
@@ -49,7 +50,7 @@ pub(crate) struct Up {
     #[arg(long, value_enum)]
     pub(super) security: Option<Security>,
     /// Delay in milliseconds before a daemon that exited is restarted; by default 1000.
-    #[arg(long)]
+    #[arg(long, value_parser = crate::duration::millis)]
     restart_delay_ms: Option<u64>,
     /// Move a host that `cairn init` or `cairn join` set up to this IP address. The host may be running.
     #[arg(long)]
@@ -61,6 +62,8 @@ pub(crate) struct Up {
     /// host:port of a metadata member, for a host that knows no member's current address. The host may be running.
     #[arg(long, value_delimiter = ',')]
     pub(super) meta: Vec<String>,
+    #[command(flatten)]
+    pub(super) metrics: MetricsArgs,
     /// Print only the last line.
     #[arg(long)]
     pub(super) quiet: bool,
@@ -117,6 +120,11 @@ impl Up {
         {
             changes.push(format!("load balancers get their addresses from {pool}"));
             orchestrator.load_balancer_pool = Some(pool);
+        }
+        if self.metrics.is_given() {
+            let wanted = self.metrics.resolve(cluster.metrics_listen, form::security_mode(layout)?)?;
+            changes.extend((wanted != cluster.metrics_listen).then(|| super::metrics::describe(wanted)));
+            cluster.metrics_listen = wanted;
         }
         Ok(changes)
     }

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod flags;
+pub(crate) mod metrics;
 pub(crate) mod readiness;
 
 use std::path::{Path, PathBuf};
@@ -58,6 +59,9 @@ pub(crate) async fn up(options: Up) -> Outcome {
     let layout = Layout::at(&options.dir).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
     let state = State::load(&layout)?.unwrap_or_default();
     form::use_own_credentials(&layout);
+    if change_only_metrics(&layout, &options, &state).await? {
+        return Ok(());
+    }
     let cluster = match Cluster::load(&layout)? {
         Some(_) => change(&layout, &options, &state, &say).await?,
         None => create(&layout, &options, &state)?,
@@ -103,11 +107,41 @@ fn create(layout: &Layout, flags: &Up, state: &State) -> Result<Cluster, Failure
         cairn_host::runtime::check().map_err(failed)?;
     }
     let options = flags.options()?;
+    let metrics_listen = flags.metrics.resolve(None, flags.security.unwrap_or_default().into())?;
     form::create_credentials(layout, &options.node, options.orchestrator, flags.security)?;
     let mut cluster = Cluster::create(layout, &options)?;
+    if metrics_listen.is_some() {
+        cluster.metrics_listen = metrics_listen;
+        cluster.save(layout)?;
+    }
     // OSD files may remain from a cluster whose `cluster.json` was lost.
     supervisor::prepare(layout, &mut cluster, state)?;
     Ok(cluster)
+}
+
+/// Applies `--metrics-listen` to a running host, if the other flags change nothing. Returns whether it has.
+async fn change_only_metrics(layout: &Layout, flags: &Up, state: &State) -> Result<bool, Failure> {
+    let applies = flags.metrics.is_given() && flags.address.is_none() && flags.meta.is_empty();
+    let Some(supervisor) = state.live_supervisor().filter(|_| applies) else { return Ok(false) };
+    let lock = Cluster::lock(layout)?;
+    let before = described(layout)?;
+    let mut cluster = before.clone();
+    flags.apply(layout, &mut cluster)?;
+    let (old, new) = (before.metrics_listen, cluster.metrics_listen);
+    if cluster != (Cluster { metrics_listen: new, ..before }) {
+        return Ok(false);
+    }
+    check_same_binary(supervisor)?;
+    cluster.save(layout)?;
+    drop(lock);
+    metrics::reload(supervisor, old, new).await?;
+    println!("{}", metrics::describe(new));
+    Ok(true)
+}
+
+fn check_same_binary(supervisor: ProcessId) -> Outcome {
+    let message = "this host runs another binary; run `cairn upgrade host` or `cairn down`, then repeat this command";
+    if supervisor.runs_this_binary() { Ok(()) } else { Err(failed(message.to_owned())) }
 }
 
 /// Applies the flags to an existing cluster. Everything is checked before anything is written.
@@ -119,12 +153,7 @@ async fn change(layout: &Layout, flags: &Up, state: &State, say: &impl Fn(&str))
     let moves = addresses::apply(flags, layout, &mut cluster).await?;
     match state.live_supervisor() {
         Some(supervisor) if moves.is_empty() => return Err(running_already(supervisor)),
-        Some(supervisor) if !supervisor.runs_this_binary() => {
-            let message =
-                "this host runs another binary; run `cairn upgrade host` or `cairn down`, then repeat this command";
-            return Err(failed(message.to_owned()));
-        }
-        Some(_) => {}
+        Some(supervisor) => check_same_binary(supervisor)?,
         None if moves.is_empty() || state.live_processes().next().is_none() => {}
         None => return Err(failed("daemons run without a supervisor; `cairn down`, then repeat this command".into())),
     }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::admin::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::output::Format;
 
 /// Daemons announce themselves to a restarted member within 2 s, so a refusal is believed only after this long.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -54,9 +54,9 @@ pub(super) async fn run(options: Finalize, target: &Target) -> Outcome {
     }
     let (previous, now) = (ClusterVersion(reply.previous_version), ClusterVersion(reply.cluster_version));
     let enabled = Feature::ALL.iter().filter(|feature| now.allows(**feature) && !previous.allows(**feature));
-    if target.output == Format::Json {
+    if target.output.is_structured() {
         let enabled: Vec<&str> = enabled.map(|feature| feature.name()).collect();
-        output::json(&json!({
+        target.output.print(&json!({
             "previous_version": previous,
             "cluster_version": now,
             "dry_run": options.dry_run,
@@ -104,8 +104,10 @@ fn default_backup(target: &Target, version: u32) -> PathBuf {
 async fn abort(metadata: &Metadata, target: &Target) -> Outcome {
     let version = metadata.0.abort_finalize().await?.cluster_version;
     match target.output {
-        Format::Json => output::json(&json!({"cluster_version": version, "aborted": true})),
-        Format::Table => println!("The cluster stays at version {version}, and every member can be rolled back."),
+        Format::Json | Format::Yaml => target.output.print(&json!({"cluster_version": version, "aborted": true})),
+        Format::Table | Format::Wide => {
+            println!("The cluster stays at version {version}, and every member can be rolled back.")
+        }
     }
     Ok(())
 }

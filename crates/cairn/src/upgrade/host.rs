@@ -5,14 +5,12 @@ use std::time::{Duration, Instant};
 
 use cairn_host::supervisor::State;
 use cairn_host::upgrade::{Action, Binary, HostUpgrade, Options, Step, UpgradeError};
-use cairn_units::{LargestUnit, parse_seconds};
 use clap::Args;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::admin::Target;
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
 use crate::start::start_supervisor_from;
 use crate::{systemd, up};
 
@@ -39,11 +37,7 @@ pub(crate) struct Host {
 
 /// A bare number is seconds, as in the other commands' `--timeout`.
 fn timeout(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().or_else(|| parse_seconds(text, LargestUnit::Day));
-    let seconds = seconds.filter(|seconds| (1..=MAX_TIMEOUT_S).contains(seconds));
-    seconds
-        .map(Duration::from_secs)
-        .ok_or_else(|| format!("`{text}` is not a duration from 1s to 7d; write 90s, 5m or 1h"))
+    crate::duration::up_to(MAX_TIMEOUT_S, text).map(Duration::from_secs)
 }
 
 pub(crate) async fn run(options: Host, target: &Target) -> Outcome {
@@ -62,7 +56,7 @@ pub(crate) async fn run(options: Host, target: &Target) -> Outcome {
         let started = if under_systemd { systemd::start() } else { start_supervisor_from(&layout, &binary.path) };
         started.map_err(|failure| failure.message)
     };
-    let (host, table) = (cluster.node.clone(), target.output == Format::Table);
+    let (host, table) = (cluster.node.clone(), !target.output.is_structured());
     let upgrade =
         HostUpgrade::new(layout.clone(), cluster, binary.clone(), Options { dry_run, allow_downtime, timeout })?;
 
@@ -88,7 +82,7 @@ pub(crate) async fn run(options: Host, target: &Target) -> Outcome {
             let (action, seconds) = (action(step.action), step.took.as_secs_f64());
             json!({"name": step.name, "action": action, "pid": step.pid, "seconds": seconds, "note": step.note})
         };
-        output::json(&json!({
+        target.output.print(&json!({
             "host": host, "binary": binary.path.to_string_lossy(), "build": binary.build, "dry_run": dry_run,
             "steps": steps.iter().map(step).collect::<Vec<_>>(), "seconds": start.elapsed().as_secs_f64(),
             "error": outcome.as_ref().err().map(|failure| &failure.message),

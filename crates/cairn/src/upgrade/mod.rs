@@ -10,6 +10,8 @@ use clap::Subcommand;
 use crate::admin::Target;
 use crate::failure::Outcome;
 
+pub(crate) use status::{build as build_of, read as read_status};
+
 #[derive(Subcommand)]
 pub(crate) enum UpgradeVerb {
     /// Show the cluster version, the build of each daemon, and which daemons are behind.

@@ -9,16 +9,19 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{self, Format};
 
 pub(super) async fn run(target: &Target) -> Outcome {
-    let metadata = target.connect()?;
-    let status = match metadata.0.upgrade_status().await {
-        Err(error) if error.code() == tonic::Code::Unimplemented => of_first_release(&metadata).await?,
-        status => status?,
-    };
+    let status = read(&target.connect()?).await?;
     match target.output {
-        Format::Json => output::json(&to_json(&status)),
-        Format::Table => print(&status),
+        Format::Json | Format::Yaml => target.output.print(&to_json(&status)),
+        Format::Table | Format::Wide => print(&status),
     }
     Ok(())
+}
+
+pub(crate) async fn read(metadata: &Metadata) -> Result<UpgradeStatusReply, Failure> {
+    match metadata.0.upgrade_status().await {
+        Err(error) if error.code() == tonic::Code::Unimplemented => of_first_release(metadata).await,
+        status => Ok(status?),
+    }
 }
 
 /// No member collects announcements yet, so only the members' own build is known.
@@ -67,7 +70,7 @@ fn kind(daemon: &DaemonStatus) -> &'static str {
     }
 }
 
-fn build(daemon: &DaemonStatus) -> Option<&str> {
+pub(crate) fn build(daemon: &DaemonStatus) -> Option<&str> {
     match daemon.build.as_str() {
         "" => (daemon.state() == DaemonState::Behind).then_some("0.1.0"),
         build => Some(build),

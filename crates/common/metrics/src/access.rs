@@ -35,7 +35,7 @@ fn unauthenticated(message: String) -> Refusal {
 }
 
 impl Access {
-    /// Checks the client of a listener, which is on loopback or not.
+    /// Checks the client of a connection, which is over loopback or not.
     pub(crate) async fn check(&self, peer: Peer, mode: SecurityMode, is_loopback: bool) -> Result<(), Refusal> {
         let caller = match peer {
             Peer::Plain if is_loopback && mode != SecurityMode::Enforced => return Ok(()),

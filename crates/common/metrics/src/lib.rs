@@ -7,10 +7,17 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod daemon;
+mod label;
+mod merge;
 mod outcomes;
 mod page;
 mod process;
+mod text;
 
 pub use access::{Access, RevocationCheck};
+pub use label::escape_label;
+pub use merge::merge_daemons;
 pub use outcomes::Outcomes;
 pub use page::{Error, Listen, Metrics, install, installed};
+pub use text::Gauges;

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -31,11 +32,17 @@ const MAX_CONNECTIONS: usize = 64;
 /// Time limit for one client's request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFIX: &str = "cairn";
+/// The last line of a page.
+pub(crate) const END: &str = "# EOF\n";
+/// The header in which Prometheus says how many seconds it waits.
+pub(crate) const TIMEOUT_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
+/// The longest time that a source may take.
+const MAX_SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The address of the metrics endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Listen {
-    /// A TCP address. Plaintext is served only if it is a loopback address.
+    /// A TCP address. Plaintext is served only to connections over loopback.
     Tcp(SocketAddr),
     /// A unix socket.
     Unix(PathBuf),
@@ -91,9 +98,14 @@ pub enum Error {
     Exposed(SocketAddr),
 }
 
-/// A daemon's metrics registry. Clones share it.
-#[derive(Clone)]
-pub struct Metrics(Arc<Mutex<Registry>>);
+type Source = Arc<dyn Fn(Duration) -> Pin<Box<dyn Future<Output = String> + Send>> + Send + Sync>;
+
+/// A daemon's metrics registry. Clones share it. The default has no metrics at all.
+#[derive(Clone, Default)]
+pub struct Metrics {
+    registry: Arc<Mutex<Registry>>,
+    sources: Arc<Mutex<Vec<Source>>>,
+}
 
 /// The process-wide registry.
 static INSTALLED: OnceLock<Metrics> = OnceLock::new();
@@ -116,7 +128,7 @@ impl Metrics {
         let labels = [("role".into(), role.into())].into_iter();
         let mut registry = Registry::with_labels(labels);
         registry.register_collector(Box::new(Process));
-        Self(Arc::new(Mutex::new(registry)))
+        Self { registry: Arc::new(Mutex::new(registry)), sources: Arc::default() }
     }
 
     /// Registers a metric as `cairn_<role's part>_<name>`. The caller keeps a clone and updates it.
@@ -129,17 +141,36 @@ impl Metrics {
         self.registry(|registry| registry.sub_registry_with_prefix(PREFIX).register_collector(Box::new(collector)));
     }
 
-    fn registry<T>(&self, work: impl FnOnce(&mut Registry) -> T) -> T {
-        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Registers a part of the page that is produced asynchronously on each scrape. `source` gets the time that it may take,
+    /// and returns whole metrics in the text format, as [`crate::Gauges`] writes them.
+    pub fn add_source<F>(&self, source: impl Fn(Duration) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = String> + Send + 'static,
+    {
+        let source: Source = Arc::new(move |timeout| Box::pin(source(timeout)));
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(source);
     }
 
-    /// Renders the current metrics in the text format.
+    fn registry<T>(&self, work: impl FnOnce(&mut Registry) -> T) -> T {
+        work(&mut self.registry.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Renders the registered metrics and collectors in the text format, without the sources.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::new();
         self.registry(|registry| prometheus_client::encoding::text::encode(&mut text, registry))
             .expect("writing into a string does not fail");
         text
+    }
+
+    async fn page(&self, timeout: Duration) -> String {
+        let sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut page = String::new();
+        for source in sources {
+            page += &source(timeout).await;
+        }
+        page + &self.text()
     }
 
     /// Serves the metrics until `shutdown`. Replaces a stale socket left by a previous process.
@@ -149,19 +180,19 @@ impl Metrics {
     pub async fn serve(self, listen: Listen, access: Access, shutdown: CancellationToken) -> Result<(), Error> {
         let failed = |error| Error::Listen(listen.clone(), error);
         let readers = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        tracing::info!(at = %listen, "serving metrics");
         match &listen {
             Listen::Tcp(address) => {
                 let listener = TcpListener::bind(address).await.map_err(failed)?;
+                tracing::info!(at = %listen, "serving metrics");
                 while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
-                    let accepted =
-                        accepted.map(|(tcp, _)| authenticate(tcp, access.clone(), address.ip().is_loopback()));
+                    let accepted = accepted.map(|(tcp, _)| authenticate(tcp, access.clone()));
                     self.spawn_connection(&readers, accepted).await;
                 }
             }
             Listen::Unix(path) => {
                 let _ = std::fs::remove_file(path);
                 let listener = UnixListener::bind(path).map_err(failed)?;
+                tracing::info!(at = %listen, "serving metrics");
                 while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
                     self.spawn_connection(&readers, accepted.map(|(stream, _)| async { Some((stream, Ok(()))) })).await;
                 }
@@ -187,10 +218,9 @@ impl Metrics {
         tokio::spawn(async move {
             let _permit = permit;
             let Some((stream, verdict)) = authenticated.await else { return };
-            let service = service_fn(|request| {
-                let response = metrics.answer(&request, &verdict);
-                async { Ok::<_, Infallible>(response) }
-            });
+            let (metrics, verdict) = (&metrics, &verdict);
+            let service =
+                service_fn(|request| async move { Ok::<_, Infallible>(metrics.answer(request, verdict).await) });
             let mut server = hyper::server::conn::http1::Builder::new();
             server.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).keep_alive(false);
             let served = server.serve_connection(TokioIo::new(stream), service);
@@ -198,10 +228,12 @@ impl Metrics {
         });
     }
 
-    fn answer(&self, request: &Request<Incoming>, verdict: &Result<(), Refusal>) -> Response<Full<Bytes>> {
-        let (status, text) = match (verdict, request.method(), request.uri().path()) {
+    async fn answer(&self, request: Request<Incoming>, verdict: &Result<(), Refusal>) -> Response<Full<Bytes>> {
+        let (request, _) = request.into_parts();
+        let timeout = source_timeout(request.headers.get(TIMEOUT_HEADER).and_then(|value| value.to_str().ok()));
+        let (status, text) = match (verdict, &request.method, request.uri.path()) {
             (Err(refusal), ..) => (refusal.status, format!("{}\n", refusal.message)),
-            (_, &Method::GET, "/metrics") => (StatusCode::OK, self.text()),
+            (_, &Method::GET, "/metrics") => (StatusCode::OK, self.page(timeout).await),
             (_, &Method::GET, _) => (StatusCode::NOT_FOUND, "not found; metrics are at /metrics\n".to_owned()),
             _ => (StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use GET\n".to_owned()),
         };
@@ -213,8 +245,19 @@ impl Metrics {
     }
 }
 
+/// Leaves a third of the client's timeout for the rest, so that a source that hangs does not fail the whole scrape.
+fn source_timeout(header: Option<&str>) -> Duration {
+    let seconds = header.and_then(|text| text.parse::<f64>().ok());
+    let share = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds * 2.0 / 3.0).ok());
+    share.map_or(MAX_SOURCE_TIMEOUT, |share| share.min(MAX_SOURCE_TIMEOUT))
+}
+
 /// Completes the handshake, if there is one, and checks the client. `None`: the connection cannot be answered.
-async fn authenticate(tcp: TcpStream, access: Access, is_loopback: bool) -> Option<(Stream, Result<(), Refusal>)> {
+async fn authenticate(tcp: TcpStream, access: Access) -> Option<(Stream, Result<(), Refusal>)> {
+    // Of the connection, not of the listener: a port-forward reaches a pod's 0.0.0.0 over loopback.
+    let is_loopback = [tcp.local_addr(), tcp.peer_addr()]
+        .iter()
+        .all(|end| end.as_ref().is_ok_and(|end| end.ip().to_canonical().is_loopback()));
     let identity = access.credentials.as_ref().map_or(Ok(None), |credentials| credentials.current());
     let identity = identity.inspect_err(|error| tracing::warn!(%error, "cannot serve metrics")).ok()?;
     let accepted = cairn_identity::stream::accept(tcp, identity.as_deref()).await;
@@ -239,6 +282,14 @@ mod tests {
             exposed.check(true).is_ok() && exposed.check(false).unwrap_err().to_string().contains("no authentication")
         );
         assert!(["", "9100", "unix:", "localhost:1"].iter().all(|text| text.parse::<Listen>().is_err()));
+    }
+
+    #[test]
+    fn a_source_gets_a_share_of_the_scrape_timeout() {
+        assert_eq!(source_timeout(Some("3")), Duration::from_secs(2));
+        for header in [None, Some("60"), Some("-1"), Some("NaN"), Some("1e300"), Some("soon")] {
+            assert_eq!(source_timeout(header), MAX_SOURCE_TIMEOUT, "{header:?}");
+        }
     }
 
     #[tokio::test]

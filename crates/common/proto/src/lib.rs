@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod claim;
 pub mod convert;
 mod sectors;
 mod security;

@@ -1,21 +1,25 @@
 //! Fuzz target for sizes and durations.
 
+use std::time::Duration;
+
 use cairn_fuzz::{Target, rejected};
 
-use crate::{LargestUnit, parse_block_size, parse_seconds, parse_size};
+use crate::{format_duration, parse_block_size, parse_count, parse_period, parse_rate, parse_size};
 
 #[test]
 fn units() {
-    let seeds = ["10Gi", "4k", "1TB", "18446744073709551615", "+24h", "2w"];
-    Target::new("units", seeds).words(&["Ki", "Ti", "M", "B", "d", "0", "999999"]).run(|input| {
+    let seeds = ["10Gi", "4k", "1.5TB", "50 MiB/s", "18446744073709551615", "+24h", "2w", "1h30m"];
+    Target::new("units", seeds).words(&["Ki", "Ti", "M", "B", "d", "ms", ".", "0", "999999"]).run(|input| {
         let text = cairn_fuzz::text(input)?;
-        let (size, block_size) = (parse_size(text), parse_block_size(text));
-        let seconds = parse_seconds(text, LargestUnit::Week);
-        let Some(value) = block_size.clone().ok().or(seconds) else { return size.map(drop).map_err(rejected) };
-        let digits: String = text.chars().filter(char::is_ascii_digit).collect();
-        let number: u64 = digits.parse().unwrap();
-        assert!(value >= number && value.is_multiple_of(number), "{value} wrapped around");
-        assert!(size.is_err() || block_size.ok() >= size.ok());
+        let (size, seconds) = (parse_size(text), parse_period(text));
+        let values = [size.clone().ok(), parse_block_size(text).ok(), parse_rate(text).ok(), parse_count(text)];
+        let digits: String = text.trim().trim_start_matches('+').chars().take_while(char::is_ascii_digit).collect();
+        for value in values.into_iter().flatten() {
+            assert!(digits.is_empty() || value >= digits.parse().unwrap(), "{value} wrapped around");
+        }
+        assert!(size.is_err() || values[1] >= values[0]);
+        let Ok(seconds) = seconds else { return size.or(parse_rate(text)).map(drop).map_err(rejected) };
+        assert_eq!(parse_period(&format_duration(Duration::from_secs(seconds))), Ok(seconds));
         Ok(())
     });
 }

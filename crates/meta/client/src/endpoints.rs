@@ -22,7 +22,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const LEADER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The largest accepted response: the full map of a large cluster.
-const MAX_RESPONSE_BYTES: usize = 64 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 #[derive(Clone)]
 pub(crate) struct Endpoints {

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod activity;
 mod calls;
 pub mod conditions;
 mod endpoints;
@@ -17,6 +18,7 @@ pub mod renewal;
 mod security;
 mod upgrade;
 
+pub use activity::offer_activity;
 pub use cairn_identity::Credentials;
 pub use calls::MetaClient;
 pub use error::MetaError;

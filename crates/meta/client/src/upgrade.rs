@@ -13,9 +13,9 @@ use cairn_types::{ClusterVersion, Feature, NotFinalized};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tonic::Code;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
-use crate::{MetaClient, MetaError, conditions};
+use crate::{MetaClient, MetaError, activity, conditions};
 
 /// How long a call keeps trying, and how long one member may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,7 +82,8 @@ impl MetaClient {
 }
 
 /// Tells every member which build this daemon runs and which [`conditions`] it has, for as long as the future is
-/// polled. `seeds` are `host:port` of some members; the others are learnt from them.
+/// polled. The same connections answer polls for the counters of [`crate::offer_activity`]. `seeds` are `host:port` of some
+/// members; the others are learnt from them.
 pub async fn announce(seeds: Vec<String>, daemon: AnnounceRequest) -> Infallible {
     let (learn, mut members) = watch::channel(Vec::new());
     let mut tasks = JoinSet::new();
@@ -107,8 +108,22 @@ async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sen
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let connect = || UpgradeClient::new(cairn_identity::grpc::channel(&endpoint, cairn_identity::installed()));
-    let mut client = connect();
+    let (accepted, connections) = watch::channel(None);
+    tokio::select! {
+        never = keep_announced(&endpoint, daemon, learn, &accepted) => match never {},
+        never = activity::offer_to(connections) => match never {},
+    }
+}
+
+/// `accepted` gets the connection each time the member accepts an announcement.
+async fn keep_announced(
+    endpoint: &Endpoint,
+    daemon: AnnounceRequest,
+    learn: watch::Sender<Vec<String>>,
+    accepted: &watch::Sender<Option<Channel>>,
+) -> Infallible {
+    let connect = || cairn_identity::grpc::channel(endpoint, cairn_identity::installed());
+    let mut channel = connect();
     let mut changes = conditions::changes();
     let mut pause = FIRST_PAUSE;
     // The previous stream stays open until the next one is, so that the daemon is never missing at the member.
@@ -116,7 +131,9 @@ async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sen
     loop {
         changes.mark_unchanged();
         let request = AnnounceRequest { conditions: conditions::current(), ..daemon.clone() };
+        let mut client = UpgradeClient::new(channel.clone());
         if let Ok(Ok(reply)) = tokio::time::timeout(ANNOUNCE_TIMEOUT, client.announce(request)).await {
+            accepted.send_replace(Some(channel.clone()));
             let replies = stream.insert(reply.into_inner());
             loop {
                 let reply = tokio::select! {
@@ -129,7 +146,8 @@ async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sen
             }
         } else {
             // The connection may be half-open, and a call on it would wait for TCP's retransmissions.
-            client = connect();
+            accepted.send_replace(None);
+            channel = connect();
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);

@@ -149,3 +149,8 @@ fn errors() -> [MetaError; 4] {
         MetaError::Unreadable(a::<String>()),
     ]
 }
+
+fn activity(client: &MetaClient) {
+    gives::<meta::GetActivityReply>(client.activity());
+    cairn_meta_client::offer_activity(a::<meta::ActivityReport>);
+}

@@ -8,6 +8,13 @@ use cairn_types::map::{ClusterMap, FailureDomain, Osd, Pool};
 pub(crate) const FULL_PERCENT: u64 = 95;
 /// Percent at which an OSD is nearly full: a warning.
 pub(crate) const NEARFULL_PERCENT: u64 = 85;
+/// An OSD keeps at least 64 MiB free, and takes writes again at an eighth more.
+const LEAST_RESERVE: u64 = 72 << 20;
+
+/// Whether only the OSD's reserve is left. An OSD below 1.4 GiB gets there before [`FULL_PERCENT`].
+pub(crate) fn is_at_reserve(osd: &Osd) -> bool {
+    osd.capacity.saturating_sub(osd.used) < LEAST_RESERVE.min(osd.capacity / 4)
+}
 
 /// The failure domain of an OSD at a level, by name.
 pub(crate) fn domain_of(osd: &Osd, level: FailureDomain) -> (&str, &str, &str, u32) {

@@ -81,8 +81,8 @@ pub fn health(machine: &Machine) -> HealthReply {
     checks.extend(osds_slow(machine));
     checks.extend(restored(machine));
     checks.extend(members(machine));
-    checks.extend(osds_full(map, FULL_PERCENT, 101, "OSD_FULL", ERROR));
-    checks.extend(osds_full(map, NEARFULL_PERCENT, FULL_PERCENT, "OSD_NEARFULL", WARN));
+    checks.extend(osds_full(map, FULL_PERCENT, "OSD_FULL", ERROR));
+    checks.extend(osds_full(map, NEARFULL_PERCENT, "OSD_NEARFULL", WARN));
     checks.extend(pgs_inactive(map));
     checks.extend(pgs_degraded(map));
     checks.extend(crate::scrub::checks(machine));
@@ -212,13 +212,16 @@ fn osds_slow(machine: &Machine) -> Option<HealthCheck> {
     (!details.is_empty()).then(|| check("SLOW_OPS", false, summary, remedy, details))
 }
 
-fn osds_full(map: &ClusterMap, from: u64, below: u64, code: &str, severity: &str) -> Option<HealthCheck> {
+fn osds_full(map: &ClusterMap, from: u64, code: &str, severity: &str) -> Option<HealthCheck> {
     let percent = |osd: &Osd| (u128::from(osd.used) * 100 / u128::from(osd.capacity.max(1))) as u64;
-    let full = map.osds.values().filter(|osd| osd.placed && (from..below).contains(&percent(osd)));
+    let level = |osd: &Osd| if capacity::is_at_reserve(osd) { FULL_PERCENT } else { percent(osd).min(FULL_PERCENT) };
+    let is_listed = |osd: &Osd| level(osd) >= from && (from == FULL_PERCENT || level(osd) < FULL_PERCENT);
+    let full = map.osds.values().filter(|osd| osd.placed && is_listed(osd));
     let details: Vec<String> = full
         .map(|osd| {
             let (used, capacity) = (capacity::human(osd.used), capacity::human(osd.capacity));
-            format!("{} holds {used} of {capacity} ({} %)", osd.id, percent(osd))
+            let reserve = if percent(osd) < from { ", and the rest is its reserve" } else { "" };
+            format!("{} holds {used} of {capacity} ({} %){reserve}", osd.id, percent(osd))
         })
         .collect();
     let summary = format!("{} at or above {from} %", counted(details.len(), "OSD", "OSDs"));

@@ -57,6 +57,7 @@ mod settings;
 mod snapshot;
 mod split;
 mod state;
+pub mod summary;
 mod trash;
 pub mod upgrade;
 pub mod version;

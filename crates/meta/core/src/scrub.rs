@@ -56,6 +56,11 @@ impl Scrubs {
         Ok(Self { pgs, schedule })
     }
 
+    /// When a PG's last scrub of either depth and its last deep scrub ended; 0: it has had none.
+    pub(crate) fn last_ended(&self, pg: PgId) -> (u64, u64) {
+        self.pgs.get(&pg).map_or((0, 0), |scrub| (scrub.light_s, scrub.deep_s))
+    }
+
     /// The scrub that is due for a PG at `now_s`, if any.
     fn due(&self, pg: PgId, now_s: u64) -> Option<ScrubOrder> {
         let nothing = PgScrub::default();

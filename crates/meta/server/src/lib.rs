@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod activity;
 mod announcements;
 pub mod backup;
 mod clock;
@@ -16,6 +17,7 @@ mod config;
 mod discovery;
 pub mod disk;
 mod driver;
+mod error;
 mod gateway;
 mod identity;
 mod join;
@@ -38,7 +40,8 @@ mod ticker;
 mod upgrade;
 
 pub use config::{Config, ConfigError};
+pub use error::Error;
 pub use identity::PEER_FORMAT;
 pub use join::JoinError;
-pub use server::{Error, run, serve};
+pub use server::{run, serve};
 pub use services::security::TokenReviewer;

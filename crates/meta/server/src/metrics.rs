@@ -1,5 +1,8 @@
 //! A member's Prometheus metrics. Most are computed when the metrics page is read.
 
+pub(crate) mod cluster;
+mod render;
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

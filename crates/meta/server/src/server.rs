@@ -1,7 +1,6 @@
 //! Starts and stops one member: its directory, its driver thread, its links to peers, and its gRPC services on one listener.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,11 +33,12 @@ use crate::access::Access;
 use crate::announcements::Announcements;
 use crate::config::{Config, ConfigError};
 use crate::discovery::discover;
-use crate::disk::{self, Beginning, DiskSpace, MemberFile, OpenError, RocksStore};
+use crate::disk::{self, Beginning, DiskSpace, MemberFile, RocksStore};
 use crate::driver::{Driver, DriverInputs, EventSink, FromPeer};
+use crate::error::Error;
 use crate::gateway::{Gateway, Node};
 use crate::identity::Identity;
-use crate::join::{JoinError, join};
+use crate::join::join;
 use crate::kv_hub::KvHub;
 use crate::leader::Leader;
 use crate::leases::Leases;
@@ -48,6 +48,7 @@ use crate::own_session::random;
 use crate::peers::{self, MAX_FRAME_BYTES, Peers};
 use crate::raft_log;
 use crate::services::Headers;
+use crate::services::activity::ActivityService;
 use crate::services::cluster::ClusterService;
 use crate::services::kv::KvService;
 use crate::services::lease::LeaseService;
@@ -66,99 +67,6 @@ const MAX_REQUEST_BYTES: usize = 4 << 20;
 const MAX_SECURITY_REQUEST_BYTES: usize = 64 << 10;
 /// How long open calls may take to end when the member stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Why a member did not start, or stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The configuration is wrong.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The credential directory cannot be used.
-    #[error(transparent)]
-    Credentials(#[from] cairn_identity::IdentityError),
-    /// The directory cannot be used.
-    #[error("cannot use the metadata directory {}: {cause}{}", dir.display(), remedy_of_opening(cause))]
-    Directory {
-        /// Path of the directory.
-        dir: std::path::PathBuf,
-        /// The underlying error.
-        cause: OpenError,
-    },
-    /// Joining the cluster failed.
-    #[error("cannot join the metadata service with the directory {}: {cause}", dir.display())]
-    Join {
-        /// The member's directory.
-        dir: std::path::PathBuf,
-        /// The underlying error.
-        cause: JoinError,
-    },
-    /// The address is taken, or not this machine's.
-    #[error(
-        "cannot listen on {address}: {cause}; choose a free port of this machine, or stop the process that uses it"
-    )]
-    Listen {
-        /// The listen address.
-        address: SocketAddr,
-        /// The operating system's error.
-        cause: std::io::Error,
-    },
-    /// A new member cannot serve its peers during discovery.
-    #[error("cannot answer the other new metadata members during cluster discovery: {0}")]
-    Gather(std::io::Error),
-    /// The listener or a member's address failed.
-    #[error("the metadata member's gRPC transport failed: {0}")]
-    Transport(#[from] tonic::transport::Error),
-    /// The Raft node failed.
-    #[error("metadata member {id} stops: {cause}{}", remedy(*id, cause))]
-    Node {
-        /// This member's id.
-        id: u64,
-        /// The underlying error.
-        cause: NodeError,
-    },
-    /// The driver thread could not be started, or died.
-    #[error("metadata member {id} stops: its Raft driver thread {what}")]
-    Driver {
-        /// This member's id.
-        id: u64,
-        /// What happened.
-        what: String,
-    },
-}
-
-/// The remedy for errors from lower layers, which cannot know it themselves.
-fn remedy(id: u64, cause: &NodeError) -> String {
-    let replace = format!("--replace {id}");
-    match cause {
-        NodeError::Store(StoreError::Corrupt { .. }) | NodeError::State(_) | NodeError::LostLog { .. } => {
-            replacement(&replace)
-        }
-        NodeError::Store(error) => free_space(error),
-        _ => String::new(),
-    }
-}
-
-fn remedy_of_opening(cause: &OpenError) -> String {
-    match cause {
-        OpenError::Store(StoreError::Corrupt { .. }) => replacement("--replace ID"),
-        OpenError::Store(error) => free_space(error),
-        _ => String::new(),
-    }
-}
-
-/// RocksDB gives the system's error only as text.
-fn free_space(error: &StoreError) -> String {
-    let full = ["No space left on device", "quota exceeded"].iter().any(|text| error.to_string().contains(text));
-    if full { "; the disk is full: free space on it; the member then restarts with all its data" } else { "" }
-        .to_owned()
-}
-
-fn replacement(replace: &str) -> String {
-    format!(
-        "; the other members keep running: leave this directory as it is, and start a new member on an empty one with --join \
-         MEMBERS {replace} (in a cluster of one member: cairn meta restore FILE)"
-    )
-}
 
 /// Runs one member until `shutdown` or a fatal error. It is serving once the future has been polled and the port accepts
 /// connections. `Ok` means that it stopped cleanly.
@@ -480,6 +388,7 @@ impl Member {
             epochs: self.epochs.clone(),
             stop: stop.clone(),
         });
+        crate::metrics::cluster::export(&meta);
         let raft = RaftService {
             disk_space,
             peers: Arc::clone(&self.peers),
@@ -507,6 +416,7 @@ impl Member {
             .add_service(MetaServer::from_arc(Arc::clone(&meta)).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(ExtensionsServer::from_arc(meta).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(UpgradeServer::new(upgrade))
+            .add_service(ActivityService::server(self.gateway.clone(), stop.clone()))
             .add_service(KvServer::new(kv).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(WatchServer::new(watch))
             .add_service(LeaseServer::new(lease))

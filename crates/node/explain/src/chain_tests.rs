@@ -406,6 +406,55 @@ fn what_is_deleted_and_held() {
     ]);
 }
 
+/// The first broken link of the claim, after `fault`.
+fn broken_link_of_claim(fault: impl FnOnce(&mut Fixture)) -> Option<(String, String)> {
+    let mut fixture = Fixture::new();
+    fault(&mut fixture);
+    let subject = crate::Subject::Claim { namespace: "default".into(), name: "data".into() };
+    let link = explain(&crate::Input { subject, ..fixture.input() }).broken()?.clone();
+    Some((link.what, link.remedy?))
+}
+
+#[test]
+fn a_claim_is_not_whole_while_its_pod_cannot_unmount_it() {
+    let stop = |fixture: &mut Fixture, phase: &str| {
+        fixture.container(json!({"name": "main", "state": {"terminated": {"exitCode": 0}}}));
+        fixture.the(Kind::Pod)["status"]["phase"] = json!(phase);
+    };
+    let delete = |fixture: &mut Fixture, kind| {
+        fixture.the(kind)["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    };
+    let fail =
+        |fixture: &mut Fixture| fixture.event("shell", "FailedUnMount", "v: /pods/1/mount is still in use; stop it");
+    let busy = Some(("volumes of pod default/shell".to_owned(), "ssh a fuser -vm /pods/1/mount".to_owned()));
+    for (phase, deleted) in [
+        ("Running", &[Kind::Pod][..]),
+        ("Failed", &[Kind::Pod]),
+        ("Failed", &[Kind::Pod, Kind::Claim]),
+        ("Succeeded", &[]),
+    ] {
+        let broken = broken_link_of_claim(|fixture| {
+            stop(fixture, phase);
+            deleted.iter().for_each(|kind| delete(fixture, *kind));
+            fail(fixture);
+        });
+        assert_eq!(broken, busy, "{phase} {deleted:?}");
+    }
+
+    let without_event = broken_link_of_claim(|fixture| {
+        stop(fixture, "Failed");
+        delete(fixture, Kind::Pod);
+    });
+    assert_eq!(without_event.map(|link| link.0).as_deref(), Some("pod default/shell"));
+    let unmounted_since = broken_link_of_claim(|fixture| {
+        stop(fixture, "Succeeded");
+        fail(fixture);
+        fixture.storage.volumes[0].attachments.clear();
+    });
+    assert_eq!(unmounted_since, None);
+    assert_eq!(broken_link_of_claim(|fixture| delete(fixture, Kind::Pod)), None, "it is within its grace period");
+}
+
 #[test]
 fn a_silent_layer_is_named_and_the_others_go_on() {
     let silent = |chain: &Chain| chain.silent().map(|link| link.what.clone()).collect::<Vec<_>>();

@@ -8,8 +8,8 @@ use crate::input::{Input, Kind};
 use crate::object::{class_name, full_name, text};
 use crate::provision::{class_of, provisioning_remedy};
 use crate::start::start_controllers;
-use crate::terminating::{terminating, users};
-use crate::{pod, volume};
+use crate::terminating::{pods_of, terminating, users};
+use crate::{pod, unmount, volume};
 
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 const DEFAULT_CLASS_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
@@ -18,7 +18,7 @@ const DEFAULT_CLASS_BETA: &str = "storageclass.beta.kubernetes.io/is-default-cla
 pub(crate) fn with_users(input: &Input, namespace: &str, name: &str) -> Vec<Link> {
     let mut links = links(input, namespace, name);
     if let Some(claim) = input.objects.within(Kind::Claim, namespace, name) {
-        links.extend(users(input, claim).into_iter().flat_map(|user| pod::scheduling_and_mounts(input, user)));
+        links.extend(pods_of(input, claim).into_iter().flat_map(|user| pod::scheduling_and_mounts(input, user)));
     }
     links
 }
@@ -31,6 +31,10 @@ pub(crate) fn links(input: &Input, namespace: &str, name: &str) -> Vec<Link> {
         return missing.then(|| absent(what, namespace, name)).into_iter().collect();
     };
     let mut links: Vec<Link> = class(input, claim).into_iter().collect();
+    // It keeps a deleted claim from going, so it comes first.
+    if !text(claim, "/metadata/deletionTimestamp").is_empty() {
+        links.extend(unmount::failure_of_claim(input, claim));
+    }
     links.push(own(input, what, claim));
     let bound = text(claim, "/spec/volumeName");
     if !bound.is_empty() {

@@ -70,9 +70,32 @@ fn logs(pod: &Value, container: &str, more: &str) -> String {
 pub(crate) fn missing_object_remedy(pod: &Value, message: &str) -> String {
     for (kind, made) in [("configmap", "configmap"), ("secret", "secret generic")] {
         let quoted = message.split_once(&format!("{kind} \"")).and_then(|(_, rest)| rest.split_once("\" not found"));
-        if let Some((name, _)) = quoted {
+        if let Some((name, _)) = quoted.filter(|(name, _)| is_object_name(name)) {
             return format!("{} create {made} {name}", kubectl(pod));
         }
     }
     format!("{} describe pod {}", kubectl(pod), text(pod, "/metadata/name"))
+}
+
+/// An event's message is free text, and the name goes into a shell command.
+fn is_object_name(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_valid_name_is_copied_from_a_message_into_a_command() {
+        let pod = json!({"metadata": {"namespace": "shop", "name": "web"}});
+        let remedy = |name: &str| missing_object_remedy(&pod, &format!("secret \"{name}\" not found"));
+        assert_eq!(remedy("db.v-1"), "kubectl -n shop create secret generic db.v-1");
+        for name in ["a; b", "--flag", ""] {
+            assert_eq!(remedy(name), "kubectl -n shop describe pod web");
+        }
+    }
 }

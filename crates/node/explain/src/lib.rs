@@ -19,6 +19,7 @@ mod provision;
 mod start;
 mod storage;
 mod terminating;
+mod unmount;
 mod volume;
 
 pub use chain::{Chain, Link, State, explain};

@@ -62,7 +62,7 @@ fn registration<'a>(input: &'a Input, node: &str) -> Option<&'a Value> {
 }
 
 /// The node's name in Cairn.
-fn storage_name<'a>(input: &'a Input, node: &'a str) -> &'a str {
+pub(crate) fn storage_name<'a>(input: &'a Input, node: &'a str) -> &'a str {
     registration(input, node).map_or(node, |driver| text(driver, "/nodeID"))
 }
 

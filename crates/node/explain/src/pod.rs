@@ -7,23 +7,24 @@ use crate::input::{Input, Kind};
 use crate::object::{claims_of, condition, full_name, has_ended, list, text};
 use crate::start::{Part, start};
 use crate::terminating::terminating;
-use crate::{claim, container, node, volume};
+use crate::{claim, container, node, unmount, volume};
 
 /// A pod and everything that it depends on.
 pub(crate) fn links(input: &Input, namespace: &str, name: &str) -> Vec<Link> {
     let Some(pod) = input.objects.within(Kind::Pod, namespace, name) else { return Vec::new() };
     let claims = claims_of(pod);
     let mut links: Vec<Link> = claims.iter().flat_map(|claim| claim::links(input, namespace, claim)).collect();
-    if !has_ended(pod) {
-        links.extend(scheduling_and_mounts(input, pod));
-    }
+    links.extend(scheduling_and_mounts(input, pod));
     links.extend(container::links(input, pod));
     links.push(own(input, pod));
     links
 }
 
-/// The links from scheduling to the mounts on the node.
+/// The links from scheduling to the mounts on the node. A pod that has stopped has only those of a pending unmount.
 pub(crate) fn scheduling_and_mounts(input: &Input, pod: &Value) -> Vec<Link> {
+    if let Some(links) = unmount::links(input, pod).or_else(|| has_ended(pod).then(Vec::new)) {
+        return links;
+    }
     let what = format!("place of pod {}", full_name(pod));
     let place = text(pod, "/spec/nodeName");
     if place.is_empty() {

@@ -47,6 +47,6 @@ pub(crate) fn restart_osds(input: &Input, host: &str) -> String {
     }
 }
 
-fn is_here(input: &Input, host: &str) -> bool {
+pub(crate) fn is_here(input: &Input, host: &str) -> bool {
     input.here.as_ref().is_some_and(|here| here.node == host)
 }

@@ -65,15 +65,17 @@ fn unanswered(input: &Input, finalizers: &[&str]) -> (String, String) {
     (holder, start_controllers(input))
 }
 
+/// The pods that name a claim.
+pub(crate) fn pods_of<'a>(input: &'a Input, claim: &Value) -> Vec<&'a Value> {
+    let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
+    let uses =
+        |pod: &&Value| text(pod, "/metadata/namespace") == namespace && claims_of(pod).iter().any(|used| used == name);
+    input.objects.of(Kind::Pod).iter().filter(uses).collect()
+}
+
 /// The pods that use a claim and have not ended.
 pub(crate) fn users<'a>(input: &'a Input, claim: &Value) -> Vec<&'a Value> {
-    let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
-    let uses = |pod: &&Value| {
-        text(pod, "/metadata/namespace") == namespace
-            && claims_of(pod).iter().any(|used| used == name)
-            && !has_ended(pod)
-    };
-    input.objects.of(Kind::Pod).iter().filter(uses).collect()
+    pods_of(input, claim).into_iter().filter(|pod| !has_ended(pod)).collect()
 }
 
 /// The claim that a PersistentVolume is bound to, if it exists.

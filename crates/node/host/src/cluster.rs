@@ -84,6 +84,9 @@ pub struct Cluster {
     pub orchestrator: Option<Orchestrator>,
     /// See [`ClusterOptions`].
     pub restart_delay_ms: u64,
+    /// Where the supervisor serves the metrics of all daemons.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics_listen: Option<SocketAddr>,
 }
 
 /// The file: the configuration, and the directory in which it was written.
@@ -221,6 +224,7 @@ impl Cluster {
             network: Some(network),
             orchestrator: None,
             restart_delay_ms: DEFAULT_RESTART_DELAY_MS,
+            metrics_listen: None,
         }
     }
 
@@ -326,6 +330,7 @@ impl Cluster {
             network: None,
             orchestrator: options.orchestrator.then(|| Orchestrator::single_host(api_port, agent_port, options)),
             restart_delay_ms: options.restart_delay_ms,
+            metrics_listen: None,
         })
     }
 

@@ -33,16 +33,24 @@ impl Layout {
         let unusable = |error| LayoutError::Unusable(root.to_path_buf(), error);
         std::fs::create_dir_all(root).map_err(unusable)?;
         let root = std::fs::canonicalize(root).map_err(unusable)?;
-        if root.as_os_str().len() + MAX_SOCKET_SUFFIX > 107 {
-            return Err(LayoutError::TooDeep(root));
-        }
-        let layout = Self { root };
+        let layout = Self::inspect(&root)?;
         for folder in [layout.run(), layout.log(), layout.pki(), layout.plugin_registry()] {
             std::fs::create_dir_all(&folder).map_err(|error| LayoutError::Unusable(folder.clone(), error))?;
         }
         private(&layout.pki()).map_err(|error| LayoutError::Unusable(layout.pki(), error))?;
         private(&layout.run()).map_err(|error| LayoutError::Unusable(layout.run(), error))?;
         Ok(layout)
+    }
+
+    /// The layout of a directory, by its canonical path, that may not exist. Nothing is created or changed.
+    ///
+    /// # Errors
+    /// When it is too deep for the sockets in it.
+    pub fn inspect(root: &Path) -> Result<Self, LayoutError> {
+        if root.as_os_str().len() + MAX_SOCKET_SUFFIX > 107 {
+            return Err(LayoutError::TooDeep(root.to_owned()));
+        }
+        Ok(Self::of(root))
     }
 
     /// Another cluster's directory, to read from. Nothing is created.

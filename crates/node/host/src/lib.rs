@@ -14,6 +14,7 @@ pub mod join;
 pub mod layout;
 pub mod logs;
 mod members;
+pub mod metrics;
 mod mounts;
 pub mod orchestrator;
 pub mod pki;

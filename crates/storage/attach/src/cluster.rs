@@ -21,7 +21,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::device::{BlockDevice, IoError};
+use crate::labels::VolumeLabels;
 use crate::lanes::{Lane, Lanes};
+use crate::meter::{Meter, Op, Reading};
 use crate::pacing::{self, Paced};
 use crate::source::{AttachRequest, AttachedDevice, Attachment, SourceError, VolumeSource};
 use crate::{Config, addresses};
@@ -156,7 +158,12 @@ impl VolumeSource for Cluster {
             self.meta.clone(),
             self.lanes.least_loaded(),
         );
-        Ok(Attachment { sector_size: volume.sector_bytes(), name: volume.name, generation, device: Arc::new(device) })
+        let (sector_size, labels) = (volume.sector_bytes(), VolumeLabels::from(&volume));
+        Ok(Attachment { sector_size, labels, generation, device: Arc::new(device) })
+    }
+
+    async fn labels(&self, volume: VolumeId) -> Result<Option<VolumeLabels>, SourceError> {
+        Ok(Some(VolumeLabels::from(&self.meta.volume(volume).await?)))
     }
 
     async fn holds(&self, volume: VolumeId, generation: Generation, request_id: &str) -> Result<bool, SourceError> {
@@ -196,6 +203,7 @@ struct ClusterDevice {
     gates: std::sync::Mutex<Option<mpsc::UnboundedReceiver<SnapshotGate>>>,
     /// The last failed request: when, why, and its bytes.
     last_error: std::sync::Mutex<Option<(Instant, IoError, Range<u64>)>>,
+    meter: Meter,
     maps: MapWatch,
     meta: MetaClient,
     lane: Arc<Lane>,
@@ -206,6 +214,8 @@ struct Session {
     /// For the session that follows a pool move or a rekey.
     keyring: Keyring,
     volume: Volume,
+    /// The throttled time of the sessions that this one has replaced.
+    throttled_before: Duration,
 }
 
 /// What a session is opened with. `keys` are those of `keyring` that belong to `holding`.
@@ -229,7 +239,11 @@ impl Session {
             Volume::open_gated_with_keys(&holding, &keys, maps.clone(), meta.clone(), Options::default());
         // A gate that is dropped holds no snapshot back.
         drop(gates.send(gate));
-        Self { holding, keyring, volume }
+        Self { holding, keyring, volume, throttled_before: Duration::ZERO }
+    }
+
+    fn throttled(&self) -> Duration {
+        self.throttled_before + self.volume.throttled()
     }
 }
 
@@ -244,19 +258,24 @@ impl BlockDevice for ClusterDevice {
     }
 
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, IoError> {
-        let session = self.session.read().await;
-        session.volume.read_at(offset, u64::from(len)).await.map_err(|error| self.failed(error, offset, len.into()))
+        let (request, len) = (self.meter.begin(), u64::from(len));
+        let result = self.session.read().await.volume.read_at(offset, len).await;
+        request.end(Op::Read, len, result.is_ok());
+        result.map_err(|error| self.failed(error, offset, len))
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
-        let session = self.session.read().await;
-        let len = data.len() as u64;
-        self.written(session.volume.write_at(offset, data).await, offset, len)
+        let (request, len) = (self.meter.begin(), data.len() as u64);
+        let result = self.session.read().await.volume.write_at(offset, data).await;
+        request.end(Op::Write, len, result.is_ok());
+        self.written(result, offset, len)
     }
 
     async fn zero(&self, offset: u64, len: u64, unmap: bool) -> Result<(), IoError> {
-        let session = self.session.read().await;
-        self.written(session.volume.zero_at(offset, len, unmap).await, offset, len)
+        let request = self.meter.begin();
+        let result = self.session.read().await.volume.zero_at(offset, len, unmap).await;
+        request.end(Op::Discard, len, result.is_ok());
+        self.written(result, offset, len)
     }
 
     async fn allocated(&self, first: u64, count: u32) -> Result<Vec<bool>, IoError> {
@@ -324,6 +343,13 @@ impl AttachedDevice for ClusterDevice {
         volume.stall().await
     }
 
+    fn reading(&self) -> Reading {
+        if let Ok(session) = self.session.try_read() {
+            self.meter.set_throttled(session.throttled());
+        }
+        self.meter.read()
+    }
+
     async fn move_to_pool(&self, request_id: &str) -> Result<bool, SourceError> {
         let known_as = self.session.read().await.holding.volume;
         if !is_moving(&self.maps, known_as) {
@@ -383,6 +409,7 @@ impl ClusterDevice {
             gate_sender,
             gates: Some(gates).into(),
             last_error: None.into(),
+            meter: Meter::default(),
             maps,
             meta,
             lane,
@@ -482,6 +509,7 @@ impl ClusterDevice {
             // Only this attachment can change the volume's keys. If one were missing, OSDs would refuse the session.
             let entered = Opening { holding, keys: Keys::of_volume(&volume, &keyring).unwrap_or_default(), keyring };
             let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta, &lane, &gates));
+            session.throttled_before = left.throttled();
             drop(session);
             left.volume.close().await;
             Ok::<_, AttachError>(())

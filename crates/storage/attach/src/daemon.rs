@@ -26,7 +26,8 @@ use crate::freeze::Freezer;
 use crate::health::LostDevice;
 use crate::keeper::KeeperClient;
 use crate::keys::KeptKeys;
-use crate::record::{self, Record, RecordError, RecordedEndpoint, Records};
+use crate::labels::LabelTable;
+use crate::record::{self, Record, RecordError, Records};
 use crate::source::{AttachRequest, AttachedDevice, Attachment, SourceError, VolumeSource};
 
 /// Maximum number of exported volumes per node.
@@ -48,6 +49,7 @@ pub(crate) struct Daemon {
     pub(crate) tasks: TaskTracker,
     pub(crate) freezer: Freezer,
     pub(crate) keys: KeptKeys,
+    pub(crate) labels: LabelTable,
     slots: Mutex<BTreeMap<VolumeId, Arc<Slot>>>,
     records: AsyncMutex<Records>,
 }
@@ -89,7 +91,7 @@ impl Active {
     }
 
     /// The state that the device's users see.
-    fn listed_state(&self) -> ExportState {
+    pub(crate) fn listed_state(&self) -> ExportState {
         match self.state() {
             ExportState::Serving if self.lost_device().is_some() => ExportState::Failed,
             state => state,
@@ -157,7 +159,8 @@ impl Daemon {
         keeper: KeeperClient,
         shutdown: CancellationToken,
     ) -> Result<Self, DaemonError> {
-        let records = record::load(&dir)?;
+        let (records, labels) = (record::load(&dir)?, LabelTable::default());
+        labels.follow(&records);
         let keys = KeptKeys::new(keeper.clone());
         let freezer = Freezer { dir: dir.clone(), keeper, shutdown: shutdown.clone() };
         Ok(Self {
@@ -169,6 +172,7 @@ impl Daemon {
             tasks: TaskTracker::new(),
             freezer,
             keys,
+            labels,
             slots: Mutex::default(),
             records: AsyncMutex::new(records),
         })
@@ -218,7 +222,7 @@ impl Daemon {
         let request = AttachRequest { volume, mode, steal, continues: None, keyring, request_id };
         let mut held = self.source.attach(&request).await?;
         let record = Record {
-            name: held.name.clone(),
+            name: held.labels.volume.clone(),
             exporter: exporter.name().to_owned(),
             mode: params.mode,
             generation: held.generation,
@@ -292,6 +296,7 @@ impl Daemon {
         exporter: &dyn Exporter,
     ) -> Result<ExportStatus, DaemonError> {
         self.write(volume, Some(record.clone())).await?;
+        self.labels.set(volume, held.labels.clone());
         let device = held.device.clone();
         let export = exporter.export(&spec(volume, &record), device.clone()).await?;
         record.endpoint = Some(export.endpoint().into());
@@ -464,6 +469,7 @@ impl Daemon {
             let dir = self.dir.clone();
             let stored = tokio::task::spawn_blocking(move || record::store(&dir, &next).map(|()| next)).await;
             *records = stored.expect("storing records does not panic")?;
+            self.labels.follow(&records);
         }
         Ok(())
     }
@@ -573,24 +579,6 @@ pub(crate) async fn close(device: &dyn AttachedDevice) {
     }
 }
 
-impl From<crate::exporter::Endpoint> for RecordedEndpoint {
-    fn from(endpoint: crate::exporter::Endpoint) -> Self {
-        match endpoint {
-            crate::exporter::Endpoint::Device(path) => Self::Device(path),
-            crate::exporter::Endpoint::Socket(path) => Self::Socket(path),
-        }
-    }
-}
-
-impl From<&RecordedEndpoint> for crate::exporter::Endpoint {
-    fn from(endpoint: &RecordedEndpoint) -> Self {
-        match endpoint {
-            RecordedEndpoint::Device(path) => Self::Device(path.clone()),
-            RecordedEndpoint::Socket(path) => Self::Socket(path.clone()),
-        }
-    }
-}
-
 /// Generations are only ever continued by the record that names them.
 pub(crate) fn continued(record: &Record) -> Option<Generation> {
     Some(record.generation)
@@ -607,6 +595,7 @@ mod tests {
     use crate::exporter::Endpoint;
     use crate::exporter::nbd_socket::{self, NbdSocket};
     use crate::keeper::KeeperError;
+    use crate::record::RecordedEndpoint;
     use crate::resume::Fenced;
 
     /// Attaches any volume as an empty one, but is unreachable for requests that continue an attachment.
@@ -623,7 +612,7 @@ mod tests {
                 return Err(SourceError::Unreachable("nobody answers".into()));
             }
             Ok(Attachment {
-                name: "test".into(),
+                labels: crate::VolumeLabels { volume: "test".into(), ..Default::default() },
                 sector_size: 4096,
                 generation: Generation(1),
                 device: Arc::new(Fenced { size: 4096 }),

@@ -6,6 +6,7 @@
 //! freeze worker's ioctls, signals and peer credentials, registering descriptors with the runtime, and receiving into
 //! uninitialized memory.
 
+mod activity;
 mod addresses;
 mod background;
 mod choice;
@@ -20,8 +21,10 @@ mod handover;
 mod health;
 pub mod keeper;
 mod keys;
+mod labels;
 mod lanes;
 pub mod loop_device;
+pub mod meter;
 mod mounts;
 mod nbd_device;
 mod netlink;
@@ -42,6 +45,7 @@ mod ublk;
 pub use daemon::RECONNECTING;
 pub use freeze::worker::run_freeze_worker;
 pub use keeper::{KeeperConfig, keeper_readiness, run_keeper};
+pub use labels::VolumeLabels;
 pub use readiness::attach_readiness;
 pub use record::put_in_place;
 pub use run::{Config, Error, run, run_with, teardown};

@@ -203,6 +203,10 @@ impl AttachedDevice for Overlay {
     async fn stall(&self) -> Option<cairn_client::Stall> {
         self.base.stall().await
     }
+
+    fn reading(&self) -> crate::meter::Reading {
+        self.base.reading()
+    }
 }
 
 fn file_error(error: io::Error) -> IoError {

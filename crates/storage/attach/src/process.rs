@@ -62,6 +62,22 @@ pub fn stop_signals() -> io::Result<OwnedFd> {
     }
 }
 
+/// The kernel's bound on the error of the system clock. It grows to 16 s while no NTP client corrects the clock.
+///
+/// # Errors
+/// When a seccomp profile forbids adjtimex(2).
+pub fn max_clock_error() -> io::Result<std::time::Duration> {
+    // SAFETY: all zeros is a valid `timex`, and it outlives the call. With `modes` 0 the call only reads the kernel's state.
+    let (result, state) = unsafe {
+        let mut state: libc::timex = std::mem::zeroed();
+        (libc::adjtimex(&raw mut state), state)
+    };
+    if result == -1 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(std::time::Duration::from_micros(state.maxerror.unsigned_abs()))
+}
+
 /// Whether the process at the other end of a unix socket is in this PID namespace. The kernel reports process 0 otherwise,
 /// which rustix's type for credentials cannot hold.
 pub(crate) fn is_peer_visible(socket: &OwnedFd) -> bool {

@@ -12,6 +12,8 @@ use cairn_types::volume::AttachMode;
 use cairn_types::{BLOCK_SIZE, Generation, UnsupportedFormat, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::exporter::Endpoint;
+
 /// The version that is written, and the only one that is read.
 const VERSION: u32 = 1;
 const FILE: &str = "exports.json";
@@ -61,6 +63,24 @@ pub(crate) enum RecordedEndpoint {
     Device(PathBuf),
     /// A unix socket.
     Socket(PathBuf),
+}
+
+impl From<Endpoint> for RecordedEndpoint {
+    fn from(endpoint: Endpoint) -> Self {
+        match endpoint {
+            Endpoint::Device(path) => Self::Device(path),
+            Endpoint::Socket(path) => Self::Socket(path),
+        }
+    }
+}
+
+impl From<&RecordedEndpoint> for Endpoint {
+    fn from(endpoint: &RecordedEndpoint) -> Self {
+        match endpoint {
+            RecordedEndpoint::Device(path) => Self::Device(path.clone()),
+            RecordedEndpoint::Socket(path) => Self::Socket(path.clone()),
+        }
+    }
 }
 
 /// The records of all exports, by volume.

@@ -150,6 +150,7 @@ impl Daemon {
             }
             held => held?,
         };
+        self.labels.set(volume, held.labels.clone());
         record.generation = held.generation;
         record.size = held.device.size();
         (record.cluster, record.directory) = (self.source.cluster_id(), self.directory());

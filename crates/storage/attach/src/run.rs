@@ -223,6 +223,7 @@ async fn serve_locked(
         return Ok(());
     }
     daemon.start().await?;
+    daemon.publish_activity();
     daemon.tasks.spawn(daemon.clone().keep());
     daemon.tasks.spawn(daemon.clone().run_background());
 

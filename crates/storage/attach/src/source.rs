@@ -11,6 +11,8 @@ use tokio::sync::mpsc;
 use tonic::Code;
 
 use crate::device::{BlockDevice, IoError};
+use crate::labels::VolumeLabels;
+use crate::meter::Reading;
 
 /// A node's request to attach a volume.
 #[derive(Clone, Debug)]
@@ -32,8 +34,8 @@ pub struct AttachRequest {
 
 /// An attached volume.
 pub struct Attachment {
-    /// The volume's name.
-    pub name: String,
+    /// The volume's name, pool and claim.
+    pub labels: VolumeLabels,
     /// Logical sector size in bytes: 512 or 4096.
     pub sector_size: u32,
     /// The generation of this attachment.
@@ -112,6 +114,11 @@ pub trait AttachedDevice: BlockDevice {
     async fn stall(&self) -> Option<Stall> {
         None
     }
+
+    /// The counters of the requests that the device has received.
+    fn reading(&self) -> Reading {
+        Reading::default()
+    }
 }
 
 /// Attaches volumes to this node.
@@ -133,6 +140,14 @@ pub trait VolumeSource: Send + Sync + 'static {
     /// # Errors
     /// [`SourceError`].
     async fn attach(&self, request: &AttachRequest) -> Result<Attachment, SourceError>;
+
+    /// The volume's current name, pool and claim; `None` if they never change.
+    ///
+    /// # Errors
+    /// [`SourceError`].
+    async fn labels(&self, _volume: VolumeId) -> Result<Option<VolumeLabels>, SourceError> {
+        Ok(None)
+    }
 
     /// Whether the attachment with this generation is still valid, that is, no other node has taken the volume over.
     ///

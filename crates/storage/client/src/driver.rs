@@ -73,6 +73,8 @@ const FREEZE_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Driver {
     core: Core,
     throttle: Throttle,
+    /// The command that waits for the throttle. No other is received meanwhile.
+    held: Option<Command>,
     config: Config,
     options: Options,
     shared: Arc<Shared>,
@@ -113,6 +115,7 @@ impl Driver {
         Self {
             core: Core::new(config.clone(), seed),
             throttle: Throttle::new(),
+            held: None,
             config,
             options,
             shared,
@@ -147,13 +150,14 @@ impl Driver {
     pub(crate) async fn run(mut self) {
         self.apply_map();
         loop {
+            self.release_held();
             self.drain();
             if !self.closing.is_empty() && self.core.is_idle() {
                 break;
             }
             match self.next_event().await {
                 Event::Command(None) => break,
-                Event::Command(Some(command)) => self.handle_command(command),
+                Event::Command(Some(command)) => self.admit(command),
                 Event::Control(control) => self.handle_control(control),
                 Event::Map => self.apply_map(),
                 Event::MapsEnded => self.maps_live = false,
@@ -181,7 +185,7 @@ impl Driver {
     /// submitted together are sent in one frame.
     async fn next_event(&mut self) -> Event {
         self.set_timer();
-        let takes_commands = self.core.can_accept_op() && self.closing.is_empty() && self.is_admitted();
+        let takes_commands = self.core.can_accept_op() && self.closing.is_empty() && self.held.is_none();
         tokio::select! {
             biased;
             changed = self.maps.changed(), if self.maps_live => match changed {
@@ -196,13 +200,30 @@ impl Driver {
     }
 
     /// Whether the volume's limits admit the next command. A failed session answers at once.
-    fn is_admitted(&self) -> bool {
-        self.core.fatal().is_some() || self.throttle.is_open(self.now())
+    fn is_admitted(&self, now: Duration) -> bool {
+        self.core.fatal().is_some() || self.throttle.is_open(now)
+    }
+
+    fn admit(&mut self, command: Command) {
+        let now = self.now();
+        if self.is_admitted(now) {
+            return self.handle_command(now, command);
+        }
+        self.held = Some(command);
+        self.shared.throttled().start();
+    }
+
+    /// The core could accept the command when it was received, and has got no other since.
+    fn release_held(&mut self) {
+        let Some(now) = self.held.as_ref().map(|_| self.now()).filter(|now| self.is_admitted(*now)) else { return };
+        let command = self.held.take().expect("checked above");
+        self.shared.throttled().stop();
+        self.handle_command(now, command);
     }
 
     /// Resets the timer only if it would fire too late, or has fired: most requests complete long before their deadline.
     fn set_timer(&mut self) {
-        let opens = Some(self.throttle.opens_at()).filter(|_| !self.is_admitted());
+        let opens = self.held.as_ref().map(|_| self.throttle.opens_at());
         let next = [self.core.poll_timeout(), opens].into_iter().flatten().min();
         let wanted = self.start + next.unwrap_or(NEVER);
         if wanted < self.timer.deadline() || self.timer.is_elapsed() {
@@ -230,13 +251,13 @@ impl Driver {
         Trust { credentials: self.credentials.clone(), host, security: Arc::clone(&self.security) }
     }
 
-    fn handle_command(&mut self, command: Command) {
+    fn handle_command(&mut self, now: Duration, command: Command) {
         match command {
             Command::Run { op, done } => {
                 self.ops += 1;
-                self.throttle.count(self.now(), &op);
+                self.throttle.count(now, &op);
                 let trace = TraceId(mix(self.config.session.0 as u64 ^ self.ops));
-                let id = self.core.handle_op(self.now(), op, trace);
+                let id = self.core.handle_op(now, op, trace);
                 self.waiting.insert(id, done);
             }
             Command::Grow { size, done } => {

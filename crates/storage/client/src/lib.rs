@@ -14,6 +14,7 @@ mod gate;
 mod holding;
 mod keys;
 mod rejections;
+mod stopwatch;
 mod volume;
 
 pub use cairn_cipher::{DataKey, KeyId, Keyring};

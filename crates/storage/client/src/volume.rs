@@ -1,7 +1,7 @@
 //! The handle to an open volume.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::driver::{Command, Control, Driver};
 use crate::gate::{self, SnapshotGate};
+use crate::stopwatch::Stopwatch;
 use crate::{Holding, Keys};
 
 /// Limits and timeouts of an open volume.
@@ -81,6 +82,14 @@ pub(crate) struct Shared {
     pub(crate) busy: AtomicBool,
     /// See [`Volume::open_waiting`].
     pub(crate) waits_for_compatible_osd: bool,
+    /// Runs while the volume's limits hold an operation back. Operations that are admitted at once do not touch it.
+    throttled: Mutex<Stopwatch>,
+}
+
+impl Shared {
+    pub(crate) fn throttled(&self) -> MutexGuard<'_, Stopwatch> {
+        self.throttled.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// An open volume. Clones are handles to the same session. When the last is dropped the session ends at once; use
@@ -181,6 +190,7 @@ impl Volume {
             fatal: OnceLock::new(),
             busy: AtomicBool::new(false),
             waits_for_compatible_osd,
+            throttled: Mutex::default(),
         });
         let (commands, receiver) = mpsc::channel(options.max_ops.max(1));
         let (control, controls) = mpsc::unbounded_channel();
@@ -204,6 +214,12 @@ impl Volume {
     #[must_use]
     pub fn failure(&self) -> Option<IoError> {
         self.shared.fatal.get().copied()
+    }
+
+    /// The total time during which the volume's IOPS and bandwidth limits have held this session's operations back.
+    #[must_use]
+    pub fn throttled(&self) -> Duration {
+        self.shared.throttled().total()
     }
 
     /// The oldest request without an answer, if there is one. An idle volume's task is not woken.

@@ -148,3 +148,7 @@ fn encryption(holding: &Holding, missing: cairn_client::MissingKey, mut keyring:
     gives::<Relocated>(holding.enter_pool_volume(a::<&MetaClient>(), a::<VolumeId>()));
     gives::<Relocated>(holding.rekey(a::<&MetaClient>(), a::<VolumeId>(), a::<meta::KeyEnvelope>()));
 }
+
+fn throttled() {
+    let _: fn(&Volume) -> Duration = Volume::throttled;
+}

@@ -5,7 +5,6 @@ use cairn_store::{Io, IoOp, Usage};
 use cairn_types::OsdId;
 use cairn_types::io::ClientOp;
 use cairn_types::map::ClusterMap;
-use cairn_types::peer::{PeerMessage, PgMessage, RunContent};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -129,12 +128,8 @@ impl Metrics {
         count("flush", of(|op| matches!(op, IoOp::Write { fua: true, .. } | IoOp::Sync)));
     }
 
-    /// Counts recovery data in a message from another OSD. Data that is sent twice counts twice.
-    pub(crate) fn peer_message(&self, message: &PeerMessage) {
-        if let PeerMessage::Pg { body: PgMessage::Push(push), .. } = message {
-            let data = push.runs.iter().filter(|run| matches!(run.content, RunContent::Data { .. }));
-            self.recovered.inc_by(data.map(|run| u64::from(run.len)).sum());
-        }
+    pub(crate) fn recovered(&self, bytes: u64) {
+        self.recovered.inc_by(bytes);
     }
 
     /// Updates the gauges for space and queues.

@@ -1,10 +1,14 @@
 //! Tracks client requests in flight for logging and metrics: their trace ids and durations.
 
+use std::sync::Arc;
+
 use cairn_osd_core::{ConnId, Time};
 use cairn_types::io::{ClientReply, ClientRequest};
+use cairn_types::peer::{PeerMessage, PgMessage, RunContent};
 use cairn_types::{PgId, TraceId};
 use rustc_hash::FxHashMap;
 
+use crate::activity::Counters;
 use crate::metrics::{Metrics, Work};
 
 /// Requests that take at least this long are logged.
@@ -26,6 +30,7 @@ struct Request {
 pub(crate) struct Requests {
     under_way: FxHashMap<(ConnId, u64), Request>,
     metrics: Option<Metrics>,
+    counters: Arc<Counters>,
 }
 
 impl Requests {
@@ -35,6 +40,21 @@ impl Requests {
 
     pub(crate) fn metrics(&self) -> Option<&Metrics> {
         self.metrics.as_ref()
+    }
+
+    pub(crate) fn counters(&self) -> Arc<Counters> {
+        Arc::clone(&self.counters)
+    }
+
+    /// Counts recovery data in a message from another OSD. Data that is sent twice counts twice.
+    pub(crate) fn peer_message(&self, message: &PeerMessage) {
+        let PeerMessage::Pg { body: PgMessage::Push(push), .. } = message else { return };
+        let data = push.runs.iter().filter(|run| matches!(run.content, RunContent::Data { .. }));
+        let bytes = data.map(|run| u64::from(run.len)).sum();
+        self.counters.recovered(bytes);
+        if let Some(metrics) = &self.metrics {
+            metrics.recovered(bytes);
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -53,9 +73,10 @@ impl Requests {
     pub(crate) fn end(&mut self, now: Time, conn: ConnId, reply: &ClientReply) {
         let Some(request) = self.under_way.remove(&(conn, reply.id.seq)) else { return };
         let Request { trace, pg, since, work } = request;
-        let ms = now.ms_since(since);
+        let (ms, nanos) = (now.ms_since(since), now.0.saturating_sub(since.0));
+        self.counters.done(work, nanos, reply.result.as_ref().err());
         if let Some(metrics) = &self.metrics {
-            metrics.done(work, now.0.saturating_sub(since.0), reply.result.is_err());
+            metrics.done(work, nanos, reply.result.is_err());
         }
         if let Err(refusal) = &reply.result {
             tracing::debug!(%trace, %pg, ms, %refusal, "refused");

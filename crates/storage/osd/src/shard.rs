@@ -16,6 +16,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 
+use crate::activity::Counters;
 use crate::control::{ControlEvent, ControlRequest, Inbox};
 use crate::convert::{core_read, put_epoch, store_transaction};
 use crate::disk_io::DiskIo;
@@ -140,6 +141,10 @@ impl Shard {
     /// Subscribes the disk monitor to the disk's state.
     pub(crate) fn disk_state(&self) -> watch::Receiver<DiskState> {
         self.disk_state.subscribe()
+    }
+
+    pub(crate) fn counters(&self) -> Arc<Counters> {
+        self.requests.counters()
     }
 
     /// Runs until shutdown or a fatal error.
@@ -272,9 +277,7 @@ impl Shard {
             }
             Arrival::ClientGone(conn) => self.requests.forget(conn),
             Arrival::Peer(osd, incarnation, message) => {
-                if let Some(metrics) = self.requests.metrics() {
-                    metrics.peer_message(&message);
-                }
+                self.requests.peer_message(&message);
                 self.core.handle_peer(now, osd, incarnation, message);
             }
             Arrival::PeerLost(osd) => self.core.handle_connection_lost(now, osd),

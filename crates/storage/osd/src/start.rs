@@ -198,7 +198,7 @@ async fn run_once(
         () = shutdown.cancelled() => return Ok(()),
     };
     let maps = client.watch_map();
-    serve(registered, config.device, disk, listeners, client, maps, shutdown).await
+    serve(registered, config, disk, listeners, client, maps, shutdown).await
 }
 
 /// An OSD that is registered with the metadata service.
@@ -358,7 +358,7 @@ fn memories(opened: &Opened) -> Vec<meta::PgMemory> {
 
 async fn serve(
     registered: Registered,
-    device: PathBuf,
+    Config { device, location, .. }: Config,
     disk: Arc<dyn Disk>,
     listeners: Vec<Listener>,
     client: MetaClient,
@@ -397,6 +397,8 @@ async fn serve(
         }
     });
     let shard = Shard::new(osd, poll, network, opened.store, core, disk_io, Arc::clone(&inbox), ask);
+    let counters = shard.counters();
+    cairn_meta_client::offer_activity(move || counters.report(osd, &location.host));
     let monitor = Monitor { osd, incarnation, device, disk, state: shard.disk_state(), maps, client, inbox };
     let monitor = tokio::spawn(monitor.run());
     let (done, ended) = tokio::sync::oneshot::channel();

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::kv::{self, Call, Etcd};
 use crate::measurements::{CAIRN, Measurements, Runs};
-use crate::{claims, synthetic};
+use crate::{claims, dashboard, synthetic};
 
 const CREATE: &str = "create a volume";
 const ATTACHED: &str = "snapshot of an attached volume";
@@ -45,6 +45,8 @@ enum Part {
     Kv,
     /// From a claim to Bound.
     Claims,
+    /// The pages of `cairn dashboard`. It leaves 10 000 volumes, so name it last.
+    Dashboard,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -63,6 +65,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
             Part::Volumes => volumes(&cluster, &members, options, &mut measurements).await?,
             Part::Kv => beside_etcd(&members, options, &mut measurements).await?,
             Part::Claims => claims::measure(&cluster, options.runs.count, &mut measurements).await?,
+            Part::Dashboard => dashboard::measure(&cluster, &members, options.runs.count, &mut measurements).await?,
         }
     }
     measurements.report("control", &options.runs)?;

@@ -5,8 +5,10 @@
 
 mod claims;
 mod control;
+mod dashboard;
 mod kv;
 mod measurements;
+mod metering;
 mod micro;
 mod scale;
 mod synthetic;

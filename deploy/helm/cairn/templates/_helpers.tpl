@@ -113,6 +113,7 @@ Flags for each sidecar that elects a leader. A standby notices the last renewal,
 {{- define "cairn.csiProbes" -}}
 ports:
   - {name: healthz, containerPort: 9808}
+  - {name: metrics, containerPort: 7490}
 readinessProbe:
   httpGet: {path: /readyz, port: healthz}
   periodSeconds: 3
@@ -146,7 +147,7 @@ livenessProbe:
     - --endpoint={{ include "cairn.controllerSocket" . }}
     - --meta=$(CAIRN_META)
     - --health=0.0.0.0:9808
-    - --metrics=127.0.0.1:7490
+    - --metrics=0.0.0.0:7490
     {{- if .hasKeys }}
     - --key-file=/etc/cairn/keys
     {{- end }}

@@ -94,7 +94,7 @@ spec:
             - --take-over
             - --status-socket=/run/cairn-attach-status.sock
             - --host-netns=/host/proc/1/ns/net
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -107,6 +107,8 @@ spec:
             {{- end }}
             {{- include "cairn.env" . | nindent 12 }}
             {{- include "cairn.credentialsEnv" $credentials | nindent 12 }}
+          ports:
+            - {name: metrics, containerPort: 7490}
           # Ready once it serves this node's volumes and can make block devices; the pod's events say why it is not. The
           # status socket is in the container's own filesystem, so the old pod cannot answer for the new one.
           startupProbe:

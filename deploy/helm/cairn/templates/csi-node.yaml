@@ -48,7 +48,7 @@ spec:
             - --attach=/run/cairn/attach.sock
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
             {{- if $keys }}
             - --key-file=/etc/cairn/keys
             {{- end }}

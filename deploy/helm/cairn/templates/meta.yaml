@@ -95,7 +95,7 @@ spec:
             - --credentials=$(CAIRN_POD_CREDENTIALS)/meta
             # For a cluster whose security is not enforced. No value tells that: an upgraded cluster keeps its mode.
             - --insecure-listen
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
           env:
             {{- include "cairn.memberEnv" . | nindent 12 }}
             # For the probe and for `kubectl exec`.
@@ -103,6 +103,7 @@ spec:
             {{- include "cairn.env" . | nindent 12 }}
           ports:
             - {name: meta, containerPort: 7400}
+            - {name: metrics, containerPort: 7490}
           # An upgrade stops the next member only once this one votes again.
           startupProbe:
             exec: {command: [cairn, ready, meta]}

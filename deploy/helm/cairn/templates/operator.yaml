@@ -52,7 +52,7 @@ spec:
             - --leader-elect=$(POD_NAME)
             - --meta=$(CAIRN_META)
             - --health=0.0.0.0:9808
-            - --metrics=127.0.0.1:7490
+            - --metrics=0.0.0.0:7490
             - --node-recovery={{ $nodeRecovery }}
             - --restart-pods={{ $restartPods }}
           env:
@@ -64,6 +64,7 @@ spec:
             {{- include "cairn.credentialsMounts" dict | nindent 12 }}
           ports:
             - {name: healthz, containerPort: 9808}
+            - {name: metrics, containerPort: 7490}
           readinessProbe:
             httpGet: {path: /readyz, port: healthz}
             periodSeconds: 2

@@ -74,7 +74,7 @@ spec:
             - --rack=@/place/rack
             # For a cluster whose security is not enforced.
             - --insecure-listen
-            - --metrics=127.0.0.1:{{ add 7490 $i }}
+            - --metrics=0.0.0.0:{{ add 7490 $i }}
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -87,6 +87,7 @@ spec:
             {{- include "cairn.credentialsEnv" $credentials | nindent 12 }}
           ports:
             - {name: osd-{{ $i }}, containerPort: {{ add 7410 $i }}}
+            - {name: metrics-{{ $i }}, containerPort: {{ add 7490 $i }}}
           startupProbe:
             exec: {command: [cairn, ready, osd]}
             periodSeconds: 5

@@ -21,9 +21,10 @@ metadata:
   labels:
     {{- include "cairn.labels" . | nindent 4 }}
 rules:
-  - {apiGroups: [""], resources: [secrets], resourceNames: [cairn-ca], verbs: [get, update]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [cairn-ca, cairn-prometheus], verbs: [get, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-roots], verbs: [get, update]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-cluster], verbs: [get]}
+  - {apiGroups: [monitoring.coreos.com], resources: [podmonitors], resourceNames: [cairn], verbs: [get, patch]}
   # RBAC cannot limit creation to one name.
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [create]}
 ---

@@ -33,6 +33,7 @@ const STORAGE_CLASS: &[&str] = &[
     "deleteRetention=15m",
     "deleteRetention=24h",
     "deleteRetention=7d",
+    "deleteRetention=1H30m",
     "sectorSize=512",
     "sectorSize=4096",
     "freezeFilesystem=true",
@@ -50,6 +51,9 @@ const ATTRIBUTES_CLASS: &[&str] = &[
     "bandwidth=none",
     "burst=10",
     "burst=none",
+    "iops=10k",
+    "bandwidth=1.5g",
+    "burst=30s",
     "csi.storage.k8s.io/pvc/name=claim",
 ];
 const SNAPSHOT_CLASS: &[&str] = &[

@@ -95,7 +95,7 @@ fn parse(text: &str) -> Result<Help> {
         let (head, description) = entry.split_once("  ").unwrap_or((&entry, ""));
         let description = description.split_whitespace().collect::<Vec<_>>().join(" ");
         let (head, aliases) = (head.trim(), note(&description, &["alias", "aliases"]));
-        if heading == "Commands" {
+        if heading == "Commands" || heading.ends_with(" commands") {
             help.subcommands.extend(aliases.into_iter().chain([head.to_owned()]).filter(|name| name != "help"));
             continue;
         }

@@ -27,6 +27,11 @@ const VOLATILE: &[(&str, &str)] = &[
     ("pg query", ".older"),
     ("pool set", ".moves"),
     ("pool set", ".notes"),
+    ("top", ".missing"),
+    ("top", ".oldest_request_s"),
+    ("top", "_latency_s"),
+    ("top", ".silent"),
+    ("top", ".starting"),
 ];
 
 /// The types seen for each `COMMAND: PATH`.

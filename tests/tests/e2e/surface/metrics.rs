@@ -30,8 +30,9 @@ pub(super) fn observe(cluster: &Cluster, commands: &Commands, stored: &Items) ->
         }
         anyhow::Ok(stored.is_subset(&items))
     };
-    // Some gauges are set by a timer. After the timeout, the comparison names what is missing.
-    if until("every stored metric appears", 15, || Ok(scrape()?.then_some(()))).is_err() {
+    // Some gauges are set by a timer, and the leader caches the cluster's for 15 s. After the timeout, the comparison names
+    // what is missing.
+    if until("every stored metric appears", 30, || Ok(scrape()?.then_some(()))).is_err() {
         scrape()?;
     }
     Ok(items)

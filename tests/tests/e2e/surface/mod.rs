@@ -25,7 +25,13 @@ fn source() -> PathBuf {
 #[test]
 fn commands_and_flags_only_grow() -> Result<()> {
     let list = List::open("commands")?;
-    list.check(&cli::observe(&binary()?, list.stored())?.items)
+    let commands = cli::observe(&binary()?, list.stored())?;
+    // Earlier releases have these formats only for `get`.
+    if std::env::var_os("CAIRN_SURFACE_SOURCE").is_none() {
+        let with = |format: &str| Vec::from_iter(commands.with(&format!("--output = {format}")));
+        ensure!(with("yaml") == with("json") && with("wide") == with("json"), "a command lacks -o yaml or -o wide");
+    }
+    list.check(&commands.items)
 }
 
 #[test]
@@ -48,7 +54,7 @@ fn what_a_running_cluster_offers_only_grows() -> Result<()> {
     scenario.healthy_cluster()?;
     let health_codes = scenario.health_codes()?;
     let parameters = classes::observe(&cluster)?;
-    let metrics = metrics::observe(&cluster, &commands, metrics_list.stored())?;
+    let metrics = scenario.with_attached_volume(|| metrics::observe(&cluster, &commands, metrics_list.stored()))?;
     scenario.damaged_cluster()?;
     scenario.stopped_cluster()?;
 

@@ -8,11 +8,12 @@ use std::fs::OpenOptions;
 use std::net::TcpListener;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, binary, capture, output, until};
 use rustix::fs::{SeekFrom, seek};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::cli::Commands;
@@ -65,11 +66,14 @@ const VOLUMES: &str = "
     volume create first --size 8Mi --pool other --label a=b --iops 1000 --retention 1h
     volume resize first --size 16Mi
     volume rename first second
-    volume label second c=d
+    volume label second c=d csi.storage.k8s.io/pvc/namespace=shop csi.storage.k8s.io/pvc/name=second
     volume set second --bandwidth 50Mi --burst 5
     snapshot create snap --volume data
     volume create clone --from snap
     volume attach second
+    top --count 1 --interval 500ms
+    top --count 1 --interval 500ms --by osd
+    top --count 1 --interval 500ms --by claim
     volume-group create group --volume data
     volume-group set group --volume data --volume second
     volume-group ls
@@ -135,6 +139,8 @@ const ADMINISTRATION: &str = "
     meta replace 3 $FREE_ADDRESS --dry-run
     meta update 3 $FREE_ADDRESS --dry-run
     meta backup metadata.backup
+    df
+    version
     status";
 
 /// The rotation comes before other credentials are issued, because it would wait for them.
@@ -162,6 +168,8 @@ const EXIT_CODES: &str = "
     status
     health
     status --dir no-cluster
+    version --dir no-cluster
+    volume info pvc/shop/missing
     no-such-command
     volume create
     volume ls --no-such-flag
@@ -259,6 +267,19 @@ impl<'a> Scenario<'a> {
         Ok(())
     }
 
+    /// Runs a step that prints one value and then serves until it is stopped.
+    fn run_server(&mut self, step: &str) -> Result<()> {
+        let Some(name) = self.name(step) else { return Ok(()) };
+        let mut server = self.command(step).args(["-o", "json"]).stdout(Stdio::piped()).spawn()?;
+        let stdout = server.stdout.as_mut().context("no pipe")?;
+        let first = serde_json::Deserializer::from_reader(stdout).into_iter::<Value>().next();
+        kill_process(Pid::from_child(&server), Signal::TERM)?;
+        let answer = server.wait_with_output()?;
+        self.exercised.insert(name);
+        self.keys.add(name, &first.with_context(|| format!("`cairn {step}` printed nothing"))??);
+        self.record_exit(&format!("{step} (SIGTERM)"), &answer)
+    }
+
     fn record_exit(&mut self, step: &str, answer: &Output) -> Result<()> {
         let code = answer.status.code().with_context(|| format!("`cairn {step}` ended with {}", answer.status))?;
         self.exit_codes.insert(format!("cairn {step}: exits {code}"));
@@ -295,12 +316,21 @@ impl<'a> Scenario<'a> {
         let gc = gc?;
         ensure!(gc.status.success(), "`cairn gc` failed: {}", String::from_utf8_lossy(&gc.stderr));
         self.record("gc --dry-run", &gc);
+        self.run_server("dashboard --listen 127.0.0.1:0")?;
+        self.run_reporting("not a disk", "doctor --storage-only --device .")?;
         self.run(SECURITY)?;
 
         for step in lines(EXIT_CODES) {
             self.record_exit(step, &output(&mut self.command(step))?)?;
         }
         Ok(())
+    }
+
+    /// Calls `observe` while a volume is attached, so that the metrics of volumes have series.
+    pub(super) fn with_attached_volume<T>(&mut self, observe: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.run("volume attach data")?;
+        let observed = observe();
+        self.run("volume detach data").and(observed)
     }
 
     /// Adds an OSD that stays out of placement.
@@ -361,7 +391,7 @@ impl<'a> Scenario<'a> {
 
     pub(super) fn stopped_cluster(&mut self) -> Result<()> {
         capture(&mut self.command("down"))?;
-        self.run("meta restore metadata.backup --dry-run").map(drop)
+        self.run("support-bundle bundle.tar.gz --timeout 1s \n meta restore metadata.backup --dry-run").map(drop)
     }
 
     /// Fails for a command with JSON output that is neither run nor excused.

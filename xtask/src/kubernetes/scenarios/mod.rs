@@ -3,7 +3,9 @@
 mod chart;
 mod encryption;
 mod maintenance;
+mod monitoring;
 mod platform;
+mod plugin;
 mod recovery;
 mod security;
 mod smoke;
@@ -38,4 +40,5 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "encryption", nodes: 1, installed: false, run: encryption::encryption },
     Scenario { name: "security", nodes: 3, installed: true, run: security::security },
     Scenario { name: "reinstall", nodes: 1, installed: true, run: security::reinstall },
+    Scenario { name: "monitoring", nodes: 1, installed: true, run: monitoring::monitoring },
 ];

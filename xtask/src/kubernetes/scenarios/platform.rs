@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use cairn_tests::{binary, capture, noise, output};
+use cairn_tests::{capture, noise, output};
 use serde_json::{Value, json};
 
+use super::plugin::Plugin;
 use crate::kubernetes::{Kube, Writer};
 
 const TIMEOUT_SECONDS: u64 = 120;
@@ -36,25 +37,6 @@ impl Drop for Disk {
         let _ = fs::remove_file(&self.link);
         // A device that is still open goes when the node stops.
         let _ = Command::new("losetup").arg("--detach").arg(&self.device).status();
-    }
-}
-
-struct Plugin<'a> {
-    k: &'a Kube,
-    /// Has the plugin and the cluster's kubectl, and is the working directory.
-    folder: &'a Path,
-}
-
-impl Plugin<'_> {
-    fn command(&self, line: &str) -> Command {
-        let mut kubectl = self.k.kubectl_command();
-        let path = format!("{}:{}", self.folder.display(), std::env::var("PATH").unwrap_or_default());
-        kubectl.arg("cairn").args(line.split(' ')).env("PATH", path).current_dir(self.folder);
-        kubectl
-    }
-
-    fn json(&self, line: &str) -> Result<Value> {
-        Ok(serde_json::from_str(&capture(self.command(line).args(["-o", "json"]))?)?)
     }
 }
 
@@ -91,9 +73,7 @@ pub(super) fn platform(k: &Kube) -> Result<()> {
         );
     }
 
-    capture(Command::new(binary()?).args(["kubectl-plugin", "--into"]).arg(folder.path()))?;
-    symlink(k.kubectl_command().get_program(), folder.path().join("kubectl"))?;
-    let plugin = Plugin { k, folder: folder.path() };
+    let plugin = Plugin::install(k, folder.path())?;
     commands(&plugin, &writer)?;
 
     // The disk is lost while its pod is away, and a blank one takes its name.

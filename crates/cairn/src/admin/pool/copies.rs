@@ -10,10 +10,10 @@ use super::moving::PlacementChange;
 #[derive(Args)]
 pub(crate) struct Copies {
     /// Number of copies of each object. New copies are backfilled, and surplus ones are removed.
-    #[arg(long, conflicts_with_all = ["pgs", "quota", "max_volumes", "retention"])]
+    #[arg(long, value_name = "COPIES", conflicts_with_all = ["pgs", "quota", "max_volumes", "retention"])]
     size: Option<u32>,
     /// Minimum number of in-sync copies for I/O. An increase takes effect once every placement group has that many.
-    #[arg(long, conflicts_with_all = ["pgs", "quota", "max_volumes", "retention"])]
+    #[arg(long, value_name = "COPIES", conflicts_with_all = ["pgs", "quota", "max_volumes", "retention"])]
     min_size: Option<u32>,
     /// Use only OSDs of this device class; `any` for all.
     #[arg(long, value_name = "CLASS|any", conflicts_with_all = ["pgs", "quota", "max_volumes", "retention"])]

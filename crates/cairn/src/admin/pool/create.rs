@@ -10,7 +10,7 @@ use tonic::Code as Grpc;
 
 use super::pool_json;
 use crate::failure::{Code, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::output::Format;
 
 /// Interval between attempts with `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,10 +21,10 @@ pub(crate) struct Create {
     /// Pool name.
     name: String,
     /// Number of copies of each object.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, value_name = "COPIES", default_value_t = 3)]
     size: u32,
     /// Minimum number of in-sync copies for I/O; by default one less than --size.
-    #[arg(long)]
+    #[arg(long, value_name = "COPIES")]
     min_size: Option<u32>,
     /// Level across which copies are spread: osd, host, rack or zone.
     #[arg(long, default_value = "host")]
@@ -47,8 +47,8 @@ pub(crate) struct Create {
     /// Wait until the cluster answers and has enough OSDs.
     #[arg(long)]
     wait: bool,
-    /// With --wait: stop waiting after this many seconds (exit code 6).
-    #[arg(long, requires = "wait")]
+    /// With --wait: stop waiting after this long, such as 90s or 1h30m (exit code 6).
+    #[arg(long, value_name = "DURATION", requires = "wait", value_parser = crate::duration::timeout)]
     timeout: Option<u64>,
 }
 
@@ -66,13 +66,13 @@ pub(super) async fn run(options: Create, client: &MetaClient, format: Format) ->
         }
     };
     match (made, format) {
-        (Some(pool), Format::Json) => output::json(&pool_json(&pool)),
-        (Some(pool), Format::Table) => println!(
+        (Some(pool), Format::Json | Format::Yaml) => format.print(&pool_json(&pool)),
+        (Some(pool), Format::Table | Format::Wide) => println!(
             "pool {} created: {} copies on different {}s, {} placement groups",
             pool.name, pool.size, pool.failure_domain, pool.pg_count
         ),
-        (None, Format::Json) => output::json(&serde_json::Value::Null),
-        (None, Format::Table) => println!("pool {} exists already, and was not changed", options.name),
+        (None, Format::Json | Format::Yaml) => format.print(&serde_json::Value::Null),
+        (None, Format::Table | Format::Wide) => println!("pool {} exists already, and was not changed", options.name),
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ pub(crate) fn explain(mut failure: Failure, target: &Target) -> Failure {
 }
 
 /// Adds a check for each daemon of this host that keeps failing.
-pub(super) fn add_failing_daemons(health: &mut HealthReply, target: &Target) {
+pub(crate) fn add_failing_daemons(health: &mut HealthReply, target: &Target) {
     let Some((layout, cluster)) = host(target) else { return };
     let Some(state) = State::load(&layout).ok().flatten().filter(|state| state.live_supervisor().is_some()) else {
         return;

@@ -14,7 +14,7 @@ use super::snapshot_of;
 use crate::admin::volume::{by_id, to_json};
 use crate::admin::{KeyFile, snapshot};
 use crate::failure::{Code, Failure};
-use crate::output::{self, Format};
+use crate::output::Format;
 
 /// Label of a snapshot that exists only for an export, and of a volume whose import is not complete.
 pub(super) const TEMPORARY: &str = "cairn.io/temporary";
@@ -263,7 +263,7 @@ pub(super) fn bar(bytes: u64, word: &'static str) -> ProgressBar {
 /// Prints the result of a command on one volume.
 pub(super) fn done(volume: &meta::Volume, words: &str, format: Format) {
     match format {
-        Format::Json => output::json(&to_json(volume)),
-        Format::Table => println!("volume {} {words}", volume.name),
+        Format::Json | Format::Yaml => format.print(&to_json(volume)),
+        Format::Table | Format::Wide => println!("volume {} {words}", volume.name),
     }
 }

@@ -33,8 +33,9 @@ pub(crate) struct Bench {
     /// Number of concurrent requests, 1 to 256.
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u16).range(1..=256))]
     iodepth: u16,
-    /// Duration in seconds.
-    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
+    /// How long to run, such as 30s or 5m. A number alone means seconds.
+    #[arg(long, value_name = "DURATION", default_value = "10s")]
+    #[arg(value_parser = |text: &str| crate::duration::up_to(u32::MAX.into(), text))]
     runtime: u64,
     /// Size of the temporary volume, which is filled first and deleted afterwards.
     #[arg(long, default_value = "1Gi", value_parser = size::parse)]
@@ -45,7 +46,7 @@ pub(crate) struct Bench {
     /// Encrypt the temporary volume.
     #[arg(long, value_name = "secret|vault")]
     encryption: Option<Provider>,
-    /// Use this existing volume instead of a temporary one.
+    /// Use this existing volume instead of a temporary one: its name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
     #[arg(long, conflicts_with_all = ["size", "pool", "encryption"])]
     volume: Option<String>,
     /// Allow writes to --volume. This destroys its data.
@@ -86,8 +87,8 @@ pub(crate) async fn run(options: Bench) -> Outcome {
     let rates = [format!("{iops:.0}"), format!("{mb_s:.1}"), format!("{mean_us:.0}")];
     let row = rates.into_iter().chain([p50_us, p99_us, p999_us, max_us].map(|us| us.to_string()));
     match options.target.output {
-        Format::Json => output::json(&results),
-        Format::Table => {
+        Format::Json | Format::Yaml => options.target.output.print(&results),
+        Format::Table | Format::Wide => {
             output::table(&["IOPS", "MB/S", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us"], [row.collect()])
         }
     }

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Flags of `cairn volume rekey`.
 #[derive(Args)]
 pub(crate) struct Rekey {
-    /// Volume name, or `id:NUMBER`.
+    /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
     volume: String,
     /// What wraps the new data key. Required for a volume that is not encrypted; otherwise by default what wraps its key now.
     #[arg(long, value_name = "secret|vault")]

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flags of `cairn volume move`.
 #[derive(Args)]
 pub(crate) struct Move {
-    /// Volume name, or `id:NUMBER`.
+    /// Volume name, `id:NUMBER` or `pvc/NAMESPACE/NAME`.
     volume: String,
     /// Destination pool. The volume's current pool cancels a pending move.
     #[arg(long)]
@@ -44,7 +44,8 @@ fn attached_node(volume: &meta::Volume) -> Option<&str> {
 /// Waits by repeating the request, whose reply has the progress or the reason why the move is blocked.
 pub(crate) async fn relocate(options: &Move, target: &Target, keys: &KeyFile) -> Outcome {
     let cluster = Cluster::with_keys(target.connect()?.0, keys);
-    let (volume, pool, dry_run) = (Some(reference(&options.volume)?), options.pool.clone(), options.dry_run);
+    let (volume, pool, dry_run) =
+        (Some(reference(&cluster.client, &options.volume).await?), options.pool.clone(), options.dry_run);
     let request = meta::MoveVolumeRequest { mutation: None, volume, pool, dry_run };
     loop {
         let answer = cluster.client.move_volume(request.clone()).await?.volume;

@@ -81,7 +81,7 @@ impl Controller<'_> {
             Ok(snapshot) => snapshot,
             Err(error) => {
                 for name in affected.keys() {
-                    self.warn(name, "NodeRecoveryNoQuorum", &format!("Node recovery is paused: {error}")).await;
+                    self.warn(name, "NodeRecoveryNoQuorum", &paused(&error)).await;
                 }
                 return Err(error.into());
             }
@@ -273,5 +273,27 @@ impl Controller<'_> {
     async fn warn(&mut self, node: &str, reason: &'static str, message: &str) {
         let about = self.reference(node);
         self.notices.warn(&self.context.events, &about, reason, message).await;
+    }
+}
+
+/// The event's text when the metadata service cannot be asked. A member's own advice about credentials is for CLI users.
+fn paused(error: &MetaError) -> String {
+    if error.code() == tonic::Code::Unauthenticated {
+        return "Node recovery is paused: the operator has no valid certificate. It enrols by itself, which needs a \
+                majority of the metadata members, and takes up to 90 s after a first install."
+            .to_owned();
+    }
+    format!("Node recovery is paused: {error}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operator_without_a_certificate_does_not_ask_for_a_cli_flag() {
+        let event = paused(&tonic::Status::unauthenticated("pass --credentials").into());
+        assert!(event.contains("enrols by itself") && !event.contains("--credentials"), "{event}");
+        assert!(paused(&MetaError::Unreadable("short".to_owned())).ends_with("short"));
     }
 }

@@ -35,6 +35,11 @@ pub(super) fn roles(path: &str) -> &'static [Role] {
             "Finalize" | "AbortFinalize" => ADMIN,
             _ => &[],
         },
+        "cairn.meta.v1.Activity" => match method {
+            "OfferActivity" => &[Admin, Osd, Node],
+            "GetActivity" => READERS,
+            _ => &[],
+        },
         "cairn.meta.raft.v1.Raft" => match method {
             "Send" | "Greet" | "AskLeases" | "ReportOsd" | "ChangeMember" | "RequireVersion" | "GetConditions" => {
                 MEMBERS

@@ -17,7 +17,7 @@ const SKEW: Duration = Duration::from_secs(2);
 const CONDITIONS_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl MetaService {
-    pub(super) async fn all_checks(&self) -> Result<HealthReply, CallError> {
+    pub(crate) async fn all_checks(&self) -> Result<HealthReply, CallError> {
         let mut ours: Vec<HealthCheck> = self.members_down().into_iter().chain(self.clocks_differ()).collect();
         let reports = self.upgrader.reports();
         let mut reported = self.member_conditions().await;

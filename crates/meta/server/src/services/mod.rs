@@ -1,6 +1,7 @@
 //! The gRPC services. Each converts a request into a command, a query or a call to the leader, and converts the result into a
 //! response. They make no decisions. `errors` maps every error to a status.
 
+pub(crate) mod activity;
 mod backup;
 pub(crate) mod cluster;
 pub(crate) mod errors;

@@ -1,5 +1,6 @@
 //! Integration tests of complete members, over real sockets and disks.
 
+mod activity;
 mod client;
 mod cluster;
 mod etcd;

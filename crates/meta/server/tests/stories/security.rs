@@ -49,6 +49,8 @@ const METHODS: &str = "
     admin csi-controller backup tenant node: Extensions/CreateSnapshotV2 Extensions/ReportFreeze Extensions/RekeyVolume
     admin csi-controller backup tenant node: Extensions/GetVolumeKeys Extensions/RewrapVolumeKeys
     admin meta osd node csi-controller operator apiserver: Upgrade/Announce
+    admin osd node: Activity/OfferActivity
+    readers: Activity/GetActivity
     admin apiserver: KV/Range KV/Put KV/DeleteRange KV/Txn KV/Compact Watch/Watch
     admin apiserver: Lease/LeaseGrant Lease/LeaseRevoke Lease/LeaseKeepAlive Lease/LeaseTimeToLive Lease/LeaseLeases
     admin apiserver viewer: Cluster/MemberList Maintenance/Status
@@ -201,6 +203,28 @@ async fn every_method_is_open_to_exactly_its_roles() {
     let mut kv = KvClient::new(channel(Some(enrol(&cluster, "apiserver:a", SecurityMode::Enforced))));
     kv.put(put_request("/registry/a", "1")).await.unwrap();
     assert_eq!(kv.put(put_request("/cairn/upgrade/host", "1")).await.unwrap_err().code(), Code::PermissionDenied);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_daemon_reports_activity_only_as_itself() {
+    let mut cluster = Cluster::start_tuned(1, enforced).await;
+    let admin = ready(&cluster, &enrol(&cluster, "admin:a", SecurityMode::Enforced)).await;
+    let on_h1 = Some(admin.register_osd(crate::cluster::osd(1, 1)).await.unwrap().id);
+    for (principal, host, osd, is_allowed) in [
+        ("node:h1", "h1", None, true),
+        ("node:h2", "h1", None, false),
+        ("node:h1", "h1", on_h1, false),
+        ("osd:h1", "h1", on_h1, true),
+        ("osd:h1", "h1", None, false),
+        ("osd:h1", "h1", Some(99), false),
+        ("osd:h1", "h2", on_h1, false),
+        ("osd:h2", "h2", on_h1, false),
+    ] {
+        let channel = grpc::channel(&endpoint(&cluster), Some(enrol(&cluster, principal, SecurityMode::Enforced)));
+        let refusal = crate::activity::offer(channel, host, osd).await.err().map(|status| status.code());
+        assert_eq!(refusal, (!is_allowed).then_some(Code::PermissionDenied), "{principal} as {osd:?} on {host}");
+    }
     cluster.stop_all().await;
 }
 

@@ -26,7 +26,7 @@ use crate::exit_report::ExitReporter;
 use crate::roles::{self, Role, RoleKind};
 use crate::security::{self, Renewals};
 pub use crate::state::{Running, State, StateError};
-use crate::{Cluster, Layout, join, members, quiesce, relocation, runtime};
+use crate::{Cluster, Layout, join, members, metrics, quiesce, relocation, runtime};
 use daemon::Daemon;
 use shared_state::SharedState;
 
@@ -103,9 +103,19 @@ pub async fn supervise(
     let renewals = Renewals::new(Arc::clone(&own));
     let following = members::follow(layout.clone(), own, Arc::clone(&changed), Arc::clone(&reloaded), shutdown.clone());
     let following = tokio::spawn(following);
-    let (tasks, new_osd_at) = (Vec::new(), Instant::now());
-    let mut host =
-        Supervisor { layout, cluster, binary, shared, tasks, renewals, join_server: None, new_osd_at, shutdown };
+    let (tasks, metrics, new_osd_at) = (Vec::new(), metrics::Endpoint::default(), Instant::now());
+    let mut host = Supervisor {
+        layout,
+        cluster,
+        binary,
+        shared,
+        tasks,
+        renewals,
+        metrics,
+        join_server: None,
+        new_osd_at,
+        shutdown,
+    };
     host.start_join_server().await;
     host.start_missing().await;
     loop {
@@ -139,6 +149,7 @@ struct Supervisor {
     shared: Arc<SharedState>,
     tasks: Vec<Task>,
     renewals: Renewals,
+    metrics: metrics::Endpoint,
     join_server: Option<JoinHandle<()>>,
     /// When the last OSD without a number was started.
     new_osd_at: Instant,
@@ -248,6 +259,7 @@ impl Supervisor {
 
     async fn start_missing(&mut self) {
         self.renewals.update(&self.layout, &self.cluster);
+        self.metrics.update(&self.layout, &self.cluster).await;
         let exit_reporter = Arc::new(ExitReporter::new(&self.layout, self.cluster.meta_endpoints()));
         let mut last_new_disk = None;
         for role in roles::all(&self.layout, &self.cluster) {

@@ -54,7 +54,8 @@ async fn a_claim_is_bound_grown_and_removed() {
     assert_eq!(volume.status.as_ref().unwrap().phase.as_deref(), Some("Bound"));
     let made = cluster.driver.volumes();
     assert_eq!(made["1"].name, format!("pvc-{}", claim.metadata.uid.unwrap()));
-    assert_eq!(made["1"].parameters, [("pool".to_owned(), "fast".to_owned())].into());
+    assert_eq!(made["1"].parameters["pool"], "fast");
+    assert_eq!(made["1"].parameters["csi.storage.k8s.io/pvc/name"], "data");
 
     let larger = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
     claims.patch("data", &PatchParams::default(), &Patch::Merge(larger)).await.expect("the class allows it");

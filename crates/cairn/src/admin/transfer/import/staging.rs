@@ -22,6 +22,7 @@ impl Staging {
             let message = format!("there is a volume {name} already; name another, or delete that one first");
             return Err(Failure::new(Code::Failed, message));
         }
+        crate::admin::claims::warn_if_claim_like(name);
         let in_progress = || {
             let message = format!(
                 "there is a volume {staged} of another import; if that one was killed, repeat this command with --force"

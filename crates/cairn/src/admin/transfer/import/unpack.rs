@@ -1,5 +1,6 @@
 //! The commands that unpack a container and import the result, with the user's own paths and flags.
 
+use cairn_view::text::quote;
 use std::path::Path;
 
 use cairn_transfer::Unpack;
@@ -48,14 +49,6 @@ fn with_file(args: &[String], file: &str, new: &str) -> String {
     let position = (verb + 1..args.len()).find(|at| args[*at] == file && !takes_value(&args[at - 1]));
     let words = args.iter().enumerate().map(|(at, arg)| quote(if Some(at) == position { new } else { arg }));
     words.collect::<Vec<_>>().join(" ")
-}
-
-/// One word for a POSIX shell.
-fn quote(word: &str) -> String {
-    match !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:,=@+".contains(c)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ pub struct Device {
     /// What is on it.
     pub state: State,
     /// Mounted, or opened exclusively.
-    pub(super) busy: bool,
+    pub busy: bool,
     pub(super) kind: Kind,
     /// False for a device that only its exact path selects, such as an nbd device or one path of a multipath disk.
     pub(super) discoverable: bool,
@@ -172,6 +172,27 @@ pub(super) fn list<'a>(selectors: impl IntoIterator<Item = &'a Selector> + Clone
         Device::from_sysfs(Path::new(&format!("/sys/dev/block/{major}:{minor}")), names, discoverable)
     };
     found.into_iter().map(device).filter(|device| device.size > 0).collect()
+}
+
+/// Describes one block device or file, and reads its start. A device that does not answer takes 10 s.
+///
+/// # Errors
+/// If the path cannot be accessed.
+pub fn inspect(path: &Path) -> std::io::Result<Device> {
+    let metadata = std::fs::metadata(path)?;
+    let is_block = metadata.file_type().is_block_device();
+    // A file has the properties of the disk below it.
+    let number = if is_block { metadata.rdev() } else { metadata.dev() };
+    let entry = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+    let mut device = Device::from_sysfs(Path::new(&entry), vec![path.to_owned()], false);
+    read(std::slice::from_mut(&mut device), |_| true);
+    if !is_block {
+        device.size = metadata.len();
+    } else if matches!(device.state, State::Blank | State::OtherData) {
+        // Not an OSD's disk: the probe could fail the start of its daemon.
+        probe_busy(&mut device);
+    }
+    Ok(device)
 }
 
 /// Reads the start of the chosen devices. A device that does not answer takes 10 s.

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 pub use self::assign::Registered;
 use self::assign::{Choice, History};
-pub use self::inventory::{Device, State};
+pub use self::inventory::{Device, State, inspect};
 use self::record::{Record, Slot};
 pub use self::selector::Request;
 use self::selector::Selector;

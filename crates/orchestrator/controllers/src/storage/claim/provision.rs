@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cairn_events::{Severity, reference};
+use cairn_proto::claim::{NAME_LABEL, NAMESPACE_LABEL};
 use cairn_proto::csi;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
@@ -29,6 +30,7 @@ use crate::storage::volume::names::{PROTECTION, PROVISIONED_BY, PROVISIONER_FINA
 /// Parameters with this prefix are for the provisioner and not for the driver.
 const RESERVED: &str = "csi.storage.k8s.io/";
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+const PV_NAME: &str = "csi.storage.k8s.io/pv/name";
 const DEFAULT_FS_TYPE: &str = "ext4";
 
 /// Makes the volume and its object.
@@ -155,6 +157,13 @@ fn wanted(
     if let Some(unknown) = parameters.keys().find(|name| name.starts_with(RESERVED) && *name != FS_TYPE) {
         return Err(format!("the parameter {unknown} is not supported; remove it from the class"));
     }
+    // As external-provisioner with `--extra-create-metadata`. The driver labels the volume with these.
+    let names = [
+        (NAMESPACE_LABEL, claim.namespace().unwrap_or_default()),
+        (NAME_LABEL, claim.name_any()),
+        (PV_NAME, name_of(claim)),
+    ];
+    let names = names.map(|(key, value)| (key.to_owned(), value));
     let too_large = |_| "the size does not fit in 63 bits".to_owned();
     Ok(csi::CreateVolumeRequest {
         name: name_of(claim),
@@ -164,7 +173,7 @@ fn wanted(
             limit_bytes: 0,
         }),
         volume_capabilities: shape(claim, class).all(driver.fine_modes),
-        parameters: parameters.into_iter().filter(|(name, _)| !name.starts_with(RESERVED)).collect(),
+        parameters: parameters.into_iter().filter(|(name, _)| !name.starts_with(RESERVED)).chain(names).collect(),
         ..csi::CreateVolumeRequest::default()
     })
 }
@@ -299,7 +308,8 @@ mod tests {
         let wanted = wanted(&claim(), &class, &Driver::default()).unwrap();
         assert_eq!(wanted.name, "pvc-1234");
         assert_eq!(wanted.capacity_range, Some(csi::CapacityRange { required_bytes: 1 << 30, limit_bytes: 0 }));
-        assert_eq!(wanted.parameters, [("pool".to_owned(), "p".to_owned())].into());
+        let parameters = [("pool", "p"), (NAMESPACE_LABEL, "ns"), (NAME_LABEL, "data"), (PV_NAME, "pvc-1234")];
+        assert_eq!(wanted.parameters, parameters.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
         let Some(csi::volume_capability::AccessType::Mount(mount)) = &wanted.volume_capabilities[0].access_type else {
             panic!("a filesystem was asked for")
         };

@@ -73,7 +73,7 @@ impl VolumeSource for FileSource {
         let (dir, delay) = (self.dir.clone(), self.delay);
         let device = Arc::new(FileDevice::open(dir, volume.0, now + 1, delay));
         Ok(Attachment {
-            name: format!("test-{}", volume.0),
+            labels: cairn_attach::VolumeLabels { volume: format!("test-{}", volume.0), ..Default::default() },
             sector_size: 4096,
             generation: Generation(now + 1),
             device,
