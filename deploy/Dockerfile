@@ -16,8 +16,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
 
 # The same Debian release as above, because the binary links its C library.
 FROM debian:bookworm-slim
-# The tools with which the CSI driver formats, checks and grows filesystems.
-RUN apt-get update && apt-get install --yes --no-install-recommends e2fsprogs xfsprogs btrfs-progs \
+# The tools with which the CSI driver formats, checks and grows filesystems; CAs and time zones for backups.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends e2fsprogs xfsprogs btrfs-progs ca-certificates tzdata \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=build /cairn /usr/bin/cairn
 ENTRYPOINT ["cairn"]

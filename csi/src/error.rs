@@ -64,6 +64,8 @@ pub(crate) enum CsiError {
     Meta(#[from] MetaError),
     #[error("the metadata service answered without a {0}")]
     Unreadable(&'static str),
+    #[error("the backup failed: {0}")]
+    Backup(String),
     #[error(transparent)]
     Node(#[from] NodeError),
     #[error(transparent)]
@@ -120,6 +122,8 @@ impl CsiError {
                 code => code,
             },
             Self::Unreadable(_) => Code::Internal,
+            // With this code the snapshotter knows that the backup may still come about.
+            Self::Backup(_) => Code::Unavailable,
             Self::Node(error) => error.code(),
             Self::Reclaim(error) => error.code(),
             Self::Move(error) => error.code(),

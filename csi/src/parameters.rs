@@ -12,6 +12,8 @@ const KNOWN: &str =
     "pool, replicas, failureDomain, deviceClass, deleteRetention, sectorSize, freezeFilesystem, encryption";
 /// Whether a mounted filesystem is frozen for a snapshot or clone. All classes that take snapshots have it.
 const FREEZE: &str = "freezeFilesystem";
+/// The backup target of a VolumeSnapshotClass whose snapshots are backups.
+const BACKUP_TARGET: &str = "backupTarget";
 /// The parameters of a VolumeAttributesClass.
 const MUTABLE: &str = "iops, bandwidth, burst, pool, replicas, failureDomain, deviceClass";
 /// The value that removes a limit.
@@ -69,8 +71,10 @@ pub(crate) struct Parameters {
 }
 
 /// What a VolumeSnapshotClass or a VolumeGroupSnapshotClass asks for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SnapshotParameters {
+    /// The snapshot is a backup in this target.
+    pub(crate) backup_target: Option<String>,
     /// The snapshot is taken without freezing the filesystem.
     pub(crate) skip_freeze: bool,
 }
@@ -78,10 +82,16 @@ pub(crate) struct SnapshotParameters {
 impl SnapshotParameters {
     /// Parses them. `class` is the kind that an error names.
     pub(crate) fn parse(class: &'static str, given: &HashMap<String, String>) -> Result<Self, ParameterError> {
-        if let Some(name) = given.keys().filter(|name| *name != FREEZE && !name.starts_with(KUBERNETES)).min() {
+        if let Some(name) =
+            given.keys().filter(|name| *name != FREEZE && *name != BACKUP_TARGET && !name.starts_with(KUBERNETES)).min()
+        {
             return Err(ParameterError::Snapshot { class, name: name.clone() });
         }
-        Ok(Self { skip_freeze: given.get(FREEZE).map_or(Ok(false), |value| skip_freeze(value))? })
+        let backup_target = given.get(BACKUP_TARGET).cloned();
+        if backup_target.as_ref().is_some_and(String::is_empty) {
+            return Err(ParameterError::Empty(BACKUP_TARGET.to_owned()));
+        }
+        Ok(Self { backup_target, skip_freeze: given.get(FREEZE).map_or(Ok(false), |value| skip_freeze(value))? })
     }
 
     /// Parses those of a VolumeGroupSnapshotClass. Kubernetes' external storage suite repeats the class's field
@@ -89,6 +99,9 @@ impl SnapshotParameters {
     pub(crate) fn parse_for_group(given: &HashMap<String, String>) -> Result<Self, ParameterError> {
         let mut given = given.clone();
         given.remove("deletionPolicy");
+        if given.contains_key(BACKUP_TARGET) {
+            return Err(ParameterError::GroupBackup);
+        }
         Self::parse("VolumeGroupSnapshotClass", &given)
     }
 }
@@ -104,8 +117,12 @@ pub(crate) enum ParameterError {
     FailureDomain(#[from] UnknownFailureDomain),
     #[error("the parameter `{0}` is empty; give a name, or leave it out")]
     Empty(String),
-    #[error("the {class} parameter `{}` is unknown; known are: {FREEZE}", name.escape_debug())]
+    #[error("the {class} parameter `{}` is unknown; known are: {FREEZE}, {BACKUP_TARGET}", name.escape_debug())]
     Snapshot { class: &'static str, name: String },
+    #[error(
+        "a VolumeGroupSnapshotClass cannot have `{BACKUP_TARGET}`; back a volume group up with a policy or `cairn backup create`"
+    )]
+    GroupBackup,
     #[error("the parameter `{FREEZE}` is `{}`; write \"true\" or \"false\"", .0.escape_debug())]
     Freeze(String),
     #[error("the StorageClass parameter `sectorSize` is `{}`; write \"512\" or \"4096\"", .0.escape_debug())]

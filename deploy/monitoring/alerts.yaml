@@ -81,6 +81,34 @@ groups:
           runbook_url: docs/operating/monitoring.md#cairncertificateexpiring
 
       # One alert for each health check. `cairn health mute CODE` silences it.
+      - alert: CairnBackupDamaged
+        expr: cairn:health_check:raised{code="BACKUP_DAMAGED"}
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Backups cannot be restored in full.
+          runbook_url: docs/operating/health.md#backup_damaged
+      - alert: CairnBackupFailed
+        expr: cairn:health_check:raised{code="BACKUP_FAILED"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A backup policy or a backup target has failed.
+          runbook_url: docs/operating/health.md#backup_failed
+      - alert: CairnBackupOverdue
+        expr: cairn:health_check:raised{code="BACKUP_OVERDUE"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Backups do not run on time.
+          runbook_url: docs/operating/health.md#backup_overdue
+      - alert: CairnBackupRestoreFailed
+        expr: cairn:health_check:raised{code="BACKUP_RESTORE_FAILED"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The restore of a volume does not advance.
+          runbook_url: docs/operating/health.md#backup_restore_failed
       - alert: CairnMetaClockSkew
         expr: cairn:health_check:raised{code="META_CLOCK_SKEW"}
         for: 15m

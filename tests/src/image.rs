@@ -117,8 +117,30 @@ pub fn build_as(name: &str, binary: &Path, folder: &Path) -> Result<PathBuf> {
     taken.extend(copy_libraries(&taken, &root)?);
     taken.insert(tools(&root)?);
     std::fs::copy("/etc/mke2fs.conf", root.join("etc/mke2fs.conf")).context("cannot copy /etc/mke2fs.conf")?;
+    taken.extend([public_roots(&root)?, time_zones(&root)?]);
     licences(&root, &taken)?;
     pack(folder, &root, name, json!({"Env": ["PATH=/usr/bin:/bin"], "Entrypoint": ["cairn"], "Cmd": ["--help"]}))
+}
+
+/// The public CAs, for S3 and Vault, and none that was added to this machine. Returns one of their files.
+fn public_roots(root: &Path) -> Result<PathBuf> {
+    let listed = std::fs::read_dir("/usr/share/ca-certificates/mozilla").context("ca-certificates is missing")?;
+    let files: BTreeSet<PathBuf> = listed.map(|file| Ok(file?.path())).collect::<Result<_>>()?;
+    let bundle = files.iter().map(std::fs::read_to_string).collect::<Result<Vec<_>, _>>()?.join("\n");
+    std::fs::create_dir_all(root.join("etc/ssl/certs"))?;
+    std::fs::write(root.join("etc/ssl/certs/ca-certificates.crt"), bundle)?;
+    files.into_iter().next().context("ca-certificates has no certificates")
+}
+
+/// For the schedules of backups. Returns one of their files.
+fn time_zones(root: &Path) -> Result<PathBuf> {
+    const ZONES: &str = "/usr/share/zoneinfo";
+    let share = root.join("usr/share");
+    std::fs::create_dir_all(&share)?;
+    shell::capture(Command::new("cp").args(["--recursive", ZONES]).arg(&share)).context("tzdata is missing")?;
+    // The zones with leap seconds are half of the size.
+    let _ = std::fs::remove_dir_all(share.join("zoneinfo/right"));
+    Ok(Path::new(ZONES).join("Etc/UTC"))
 }
 
 /// Copies the libraries of these programs into an image, and returns their paths.

@@ -43,6 +43,11 @@ const RENDERED: &[(&str, &str, &[&str])] = &[
         "Lets a Prometheus of the Prometheus Operator, in the namespace `monitoring`, scrape Cairn",
         &["--set=monitoring.enabled=true,monitoring.podMonitor.enabled=true", "--show-only=templates/monitoring.yaml"],
     ),
+    (
+        "backup.yaml",
+        "Backup workers. Edit the target and the policy in the ConfigMap, and create the two Secrets",
+        &["--values=deploy/helm/cairn/nightly-backup.yaml", NO_SNAPSHOTS, "--show-only=templates/backup.yaml"],
+    ),
 ];
 /// Files of `deploy/monitoring` that the chart includes. Helm reads nothing outside a chart, so it has copies.
 const COPIED: [&str; 2] = ["alerts.yaml", "grafana.json"];

@@ -52,17 +52,30 @@ const TEST: &[Package] = &[
     Package { name: "libnbd-bin", shown_by: &["/usr/bin/nbdinfo"], purpose: "drives the NBD server" },
     Package { name: "btrfs-progs", shown_by: &["/usr/bin/btrfs", "/sbin/mkfs.btrfs"], purpose: "btrfs on volumes" },
     Package { name: "xfsprogs", shown_by: &["/usr/sbin/mkfs.xfs", "/sbin/mkfs.xfs"], purpose: "xfs on volumes" },
+    Package { name: "ca-certificates", shown_by: &["/usr/share/ca-certificates/mozilla"], purpose: "for the image" },
+    Package { name: "tzdata", shown_by: &["/usr/share/zoneinfo/Etc/UTC"], purpose: "for the image" },
     Package { name: "man-db", shown_by: &["/usr/bin/man"], purpose: "renders the package's man pages" },
     Package { name: "systemd", shown_by: &["/usr/bin/systemd-analyze"], purpose: "checks the package's unit" },
     Package { name: "qemu-utils", shown_by: &["/usr/bin/qemu-img"], purpose: "drives the NBD server" },
     Package { name: PROMETHEUS, shown_by: &["/usr/bin/prometheus"], purpose: "tests the alerts and the Grafana board" },
     Package { name: "curl", shown_by: &["/usr/bin/curl"], purpose: "reads metrics, and queries Prometheus" },
     Package { name: "chromium", shown_by: &["/usr/bin/chromium"], purpose: "loads the dashboard's pages" },
+    Package {
+        name: POSTGRESQL,
+        shown_by: &["/usr/lib/postgresql/15/bin/initdb"],
+        purpose: "a database that is backed up and restored",
+    },
     Package { name: "openssl", shown_by: &["/usr/bin/openssl"], purpose: "makes a certificate for the dashboard" },
 ];
 
-/// Its package would start a server on port 9090, now and at every boot.
+/// These packages would start a server, now and at every boot.
+const SERVERS: [&str; 2] = [PROMETHEUS, POSTGRESQL];
 const PROMETHEUS: &str = "prometheus";
+const POSTGRESQL: &str = "postgresql";
+
+/// Only for the benchmark of backups.
+pub(crate) const RESTIC: Package =
+    Package { name: "restic", shown_by: &["/usr/bin/restic"], purpose: "is compared with" };
 
 /// Only where csi-sanity has to be built.
 pub(crate) const GO: Package = Package { name: "golang-go", shown_by: &["/usr/bin/go"], purpose: "builds csi-sanity" };
@@ -108,23 +121,25 @@ pub(crate) fn install(wanted: &[&Package]) -> Result<()> {
     let names = missing.iter().map(|package| package.name);
     let mut apt = Command::new("apt-get");
     apt.args(["install", "-y", "-qq", "--no-install-recommends"]).env("DEBIAN_FRONTEND", "noninteractive");
-    let mut install = || cairn_tests::run(apt.args(names.clone()));
-    if names.clone().any(|name| name == PROMETHEUS) { without_service(PROMETHEUS, install) } else { install() }
+    let servers: Vec<&str> = names.clone().filter(|name| SERVERS.contains(name)).collect();
+    without_services(&servers, || cairn_tests::run(apt.args(names)))
 }
 
-/// Installs a package whose service must not run, now or after a boot.
-fn without_service(name: &str, install: impl FnOnce() -> Result<()>) -> Result<()> {
-    let run = |program: &str, args: &[&str]| cairn_tests::run(Command::new(program).args(args));
+/// Installs packages whose services must not run, now or after a boot.
+fn without_services(names: &[&str], install: impl FnOnce() -> Result<()>) -> Result<()> {
+    let each = |program: &str, before: &[&str], after: &[&str]| {
+        names.iter().try_for_each(|name| cairn_tests::run(Command::new(program).args(before).arg(name).args(after)))
+    };
     if !Path::new("/run/systemd/system").exists() {
         install()?;
-        run("invoke-rc.d", &["--quiet", name, "stop"])?;
-        return run("update-rc.d", &[name, "disable"]);
+        each("invoke-rc.d", &["--quiet"], &["stop"])?;
+        return each("update-rc.d", &[], &["disable"]);
     }
-    // The package's scripts start no unit that is masked.
-    run("systemctl", &["mask", "--runtime", name])?;
+    // The packages' scripts start no unit that is masked.
+    each("systemctl", &["mask", "--runtime"], &[])?;
     let installed = install();
-    run("systemctl", &["unmask", "--runtime", name])?;
-    installed.and_then(|()| run("systemctl", &["disable", "--now", name]))
+    each("systemctl", &["unmask", "--runtime"], &[])?;
+    installed.and_then(|()| each("systemctl", &["disable", "--now"], &[]))
 }
 
 fn is_there(package: &Package) -> bool {

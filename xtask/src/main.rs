@@ -19,6 +19,7 @@ mod golden;
 mod image;
 mod kubernetes;
 mod machine;
+mod minio;
 mod mutants;
 mod old_build;
 mod package;

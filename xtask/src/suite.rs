@@ -3,6 +3,7 @@
 //! cargo-nextest runs the test programs; `.config/nextest.toml` says which tests the short form leaves to `--full`.
 //! Tests on real processes mostly wait, so the simulations run beside them at idle priority.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tempfile::TempDir;
 use crate::background::{self, Job};
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
-use crate::{bench, compat, conformance, demo, kubernetes, package, tools, vault};
+use crate::{bench, compat, conformance, demo, kubernetes, minio, package, tools, vault};
 
 /// Seeds of the simulation in the short and in the full form, and what the full form may take on an idle machine.
 const SHORT_SEEDS: &str = "100";
@@ -25,6 +26,7 @@ const FULL_SEEDS_TARGET: Duration = Duration::from_secs(5 * 60);
 // Filtersets of cargo-nextest.
 const SIMULATED: &str = "package(cairn-sim) | package(cairn-store)";
 const END_TO_END: &str = "binary_id(cairn-tests::e2e)";
+const NEED_S3: &str = "test(/^backup::s3::/)";
 const API_SERVER: &str = "binary_id(cairn-apiserver::real)";
 
 #[derive(Args, Default)]
@@ -117,12 +119,15 @@ struct Tests {
     /// A profile of `.config/nextest.toml`.
     profile: &'static str,
     cairn: PathBuf,
+    /// The PATH with an S3 server, if one can be installed.
+    path: Option<OsString>,
 }
 
 impl Tests {
     fn list(options: &Options) -> Result<Self> {
         let profile = if options.full || !options.only.is_empty() { "default" } else { "short" };
-        let tests = Self { lists: tempfile::tempdir()?, profile, cairn: binary::cairn(Profile::of(options.release))? };
+        let (cairn, path) = (binary::cairn(Profile::of(options.release))?, minio::path_if_installable());
+        let tests = Self { lists: tempfile::tempdir()?, profile, cairn, path };
         let metadata = capture(&mut cargo(&["metadata", "--format-version=1", "--locked", "--no-deps"]))?;
         std::fs::write(tests.lists.path().join("cargo.json"), metadata)?;
         let list = ["list", "--workspace", "--locked", "--list-type=binaries-only", "--message-format=json"];
@@ -134,7 +139,9 @@ impl Tests {
 
     fn command(&self, filterset: &str) -> Result<Command> {
         let mut command = tools::NEXTEST.command()?;
-        command.args(["run", "--profile", self.profile, "--filterset", filterset]).env("CAIRN_BIN", &self.cairn);
+        let filterset = format!("({filterset}) & not {}", if self.path.is_some() { "none()" } else { NEED_S3 });
+        command.args(["run", "--profile", self.profile, "--filterset", &filterset]).env("CAIRN_BIN", &self.cairn);
+        command.envs(self.path.iter().map(|path| ("PATH", path)));
         command.arg("--cargo-metadata").arg(self.lists.path().join("cargo.json"));
         command.arg("--binaries-metadata").arg(self.lists.path().join("binaries.json"));
         Ok(command)

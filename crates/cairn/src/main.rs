@@ -155,6 +155,13 @@ enum Verb {
         #[command(flatten)]
         target: Target,
     },
+    /// Back volumes up to S3 or a directory, on a schedule or now, and restore them.
+    Backup {
+        #[command(subcommand)]
+        verb: Box<admin::BackupVerb>,
+        #[command(flatten)]
+        target: Target,
+    },
     /// List or purge deleted volumes that are still retained.
     Trash {
         #[command(subcommand)]
@@ -362,6 +369,7 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Snapshot { verb, target } => admin::snapshot(verb, &target).await,
         Verb::SnapshotGroup { verb, target } => admin::snapshot_group(verb, &target).await,
         Verb::VolumeGroup { verb, target } => admin::volume_group(verb, &target).await,
+        Verb::Backup { verb, target } => admin::backup(*verb, &target).await,
         Verb::Trash { verb, target } => admin::trash(verb, &target).await,
         Verb::Pool { verb, target } => admin::pool(verb, &target).await,
         Verb::Pg { verb, target } => admin::pg(verb, &target).await,

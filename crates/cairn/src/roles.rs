@@ -1,5 +1,6 @@
 //! The daemons' command lines: turns flags into each library's configuration, and runs it on a runtime.
 
+mod backup;
 mod candidate;
 mod credentials;
 mod maintenance;
@@ -35,6 +36,8 @@ pub(crate) enum Role {
     Attach(Attach),
     /// Run the CSI driver.
     Csi(Csi),
+    /// Run a backup worker, which makes backups and serves them to restoring nodes.
+    BackupWorker(backup::BackupWorker),
     /// Run the operator, which recovers from failures and paces maintenance on Kubernetes.
     Operator(operator::Operator),
     /// Run the orchestrator's API server.
@@ -312,6 +315,13 @@ pub(crate) fn run(role: Role) -> Outcome {
         Role::Csi(flags) => {
             flags.check()?;
             Daemon::new("csi", &flags.common).client_of(&flags.meta).serve(1, |stop| csi(flags, stop))
+        }
+        Role::BackupWorker(flags) => {
+            backup::lower_priority();
+            let threads = std::thread::available_parallelism().map_or(2, |cores| cores.get().clamp(2, 8));
+            Daemon::new("backup-worker", &flags.common)
+                .client_of(&flags.meta)
+                .serve(threads, |stop| backup::run(flags, stop))
         }
         Role::Operator(flags) => {
             Daemon::new("operator", &flags.common).client_of(&flags.meta).serve(1, |stop| operator::run(flags, stop))

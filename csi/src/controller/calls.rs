@@ -10,7 +10,7 @@ use tonic::Code;
 
 use super::flatten::FlattenQueue;
 use super::passes::Passes;
-use super::{consistency, encryption, pools, restore_size, sectors, snapshots};
+use super::{backups, consistency, encryption, pools, restore_size, sectors, snapshots};
 use crate::capability::{Access, Capability};
 use crate::capacity::Bounds;
 use crate::error::CsiError;
@@ -26,7 +26,8 @@ pub(super) type Outcome<T> = Result<T, CsiError>;
 const FOREIGN_VOLUME_REMEDY: &str = "nothing was deleted, and the data may still exist in that cluster; to remove only the \
     PersistentVolume, set its persistentVolumeReclaimPolicy to Retain and delete it";
 
-/// A clone's label with its source: `snapshot:ID` or `volume:ID`. A repeated call finds the clone by it after flattening.
+/// A clone's label with its source: `snapshot:ID`, `volume:ID` or `backup:ID`.
+/// A repeated call finds the clone by it after flattening.
 const SOURCE_LABEL: &str = "csi.cairn.dev/source";
 
 /// A parsed `CreateVolume` request.
@@ -118,9 +119,10 @@ impl Calls {
         }
         let limits = limits(&changes);
         let (pools, nodes) = self.pools_and_nodes().await?;
+        let backup = backups::named_by(source).unwrap_or_default().to_owned();
         let of_class = match content {
             // By default a clone is placed in the pool of its source.
-            Some(snapshot) if wanted.placement.is_empty() => snapshot.pool_name.as_str(),
+            Some(snapshot) if wanted.placement.is_empty() && backup.is_empty() => snapshot.pool_name.as_str(),
             _ if changes.placement.pool.is_some() => "",
             _ => pools::name_of(pools::choose(&pools, &nodes, &wanted.placement)?),
         };
@@ -133,7 +135,7 @@ impl Calls {
             labels,
             retention_s: wanted.retention_s,
             limits,
-            source: content.map(|snapshot| snapshots::by_id(SnapId(snapshot.id))),
+            source: content.filter(|_| backup.is_empty()).map(|snapshot| snapshots::by_id(SnapId(snapshot.id))),
             ..Default::default()
         };
         // 0 stands for the inherited or default size, and is accepted before the upgrade is finalized.
@@ -144,8 +146,14 @@ impl Calls {
         } else {
             let (key_id, envelopes) = self.new_keys(&keys, wanted.encryption, content).await?;
             let volume = Some(create.clone());
-            let request =
-                meta::CreateVolumeV2Request { mutation: None, volume, sector_size: explicit, key_id, envelopes };
+            let request = meta::CreateVolumeV2Request {
+                volume,
+                sector_size: explicit,
+                key_id,
+                envelopes,
+                backup,
+                ..Default::default()
+            };
             match self.meta.create_volume_v2(request).await {
                 Ok(reply) => reply.volume.ok_or(CsiError::Unreadable("volume"))?,
                 // The metadata service requires exactly the same size, but other sizes may satisfy the range too.
@@ -163,6 +171,9 @@ impl Calls {
 
     /// The value of [`SOURCE_LABEL`]. `None`: the handle is malformed.
     async fn source_label(&self, source: &Source) -> Outcome<Option<String>> {
+        if let Some(id) = backups::named_by(Some(source)) {
+            return Ok(Some(format!("backup:{id}")));
+        }
         let (kind, handle) = match source {
             Source::Volume(VolumeSource { volume_id }) => ("volume", volume_id),
             Source::Snapshot(SnapshotSource { snapshot_id }) => ("snapshot", snapshot_id),
@@ -228,7 +239,7 @@ impl Calls {
         } else if volume.pool_name != wanted.pool {
             format!("it is in pool `{}` and not in `{}`", volume.pool_name, wanted.pool)
         } else if volume.parents.first().map(|parent| parent.snapshot) != source_of(wanted)
-            || (wanted.source.is_none() && volume.labels.contains_key(SOURCE_LABEL))
+            || (wanted.source.is_none() && volume.labels.get(SOURCE_LABEL) != wanted.labels.get(SOURCE_LABEL))
         {
             "it was created from a different source".to_owned()
         } else if volume.limits != wanted.limits {

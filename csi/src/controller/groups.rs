@@ -84,7 +84,7 @@ impl Calls {
         if request.source_volume_ids.is_empty() {
             return Err(CsiError::Missing("source_volume_ids"));
         }
-        let SnapshotParameters { skip_freeze } = SnapshotParameters::parse_for_group(&request.parameters)?;
+        let SnapshotParameters { skip_freeze, .. } = SnapshotParameters::parse_for_group(&request.parameters)?;
         let ids = self.handles.volumes("source_volume_ids", &request.source_volume_ids).await?;
         let name = shortened_name(name);
         let _guard = self.locks.lock(&format!("group {name}")).await;

@@ -1,6 +1,7 @@
 //! The controller plugin: manages the cluster's volumes through the metadata service. It has no persistent state, and any
 //! instance can retry any call at any time.
 
+mod backups;
 mod calls;
 mod consistency;
 mod depth;

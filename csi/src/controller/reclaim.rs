@@ -90,6 +90,10 @@ impl Calls {
         let volume = self.volume(id).await?;
         let pre_usage = space::usage(&self.meta, &volume).await;
         let in_use = !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != DRIVER_NODE);
+        if volume.backup_source.is_some() {
+            // A restore writes no zeros.
+            return Ok(ControllerReclaimSpaceResponse { pre_usage, post_usage: pre_usage });
+        }
         // Zeros cannot be recognized in ciphertext.
         if in_use || volume.key_id != 0 || pre_usage.is_some_and(|usage| usage.usage_bytes == 0) {
             // The node reclaims space on a volume that is in use. An attachment left by an interrupted pass does not count as

@@ -10,7 +10,7 @@ use tonic::Code;
 
 use super::calls::{Calls, Outcome, signed};
 use super::consistency::{self, WithConsistency};
-use super::restore_size;
+use super::{backups, restore_size};
 use crate::capacity::CapacityError;
 use crate::error::CsiError;
 use crate::fields::{checked_name, present};
@@ -42,7 +42,9 @@ impl Calls {
             Some(None) => Err(CsiError::Missing("volume_content_source.type")),
             Some(Some(Source::Snapshot(SnapshotSource { snapshot_id }))) => {
                 let text = present("volume_content_source.snapshot.snapshot_id", snapshot_id)?;
-                Ok(Some(self.snapshot(text).await?))
+                let Some(id) = backups::id_in(text) else { return Ok(Some(self.snapshot(text).await?)) };
+                let backup = self.backup(id).await?.ok_or_else(|| CsiError::NoSnapshot(text.to_owned()))?;
+                Ok(Some(backups::as_snapshot(&backup)))
             }
             Some(Some(Source::Volume(VolumeSource { volume_id }))) => {
                 let text = present("volume_content_source.volume.volume_id", volume_id)?;
@@ -120,6 +122,10 @@ impl Calls {
         let parameters = SnapshotParameters::parse("VolumeSnapshotClass", &request.parameters)?;
         let volume = self.handles.volume(volume).await?;
         let _guard = self.locks.lock(&format!("snapshot {name}")).await;
+        if let Some(target) = &parameters.backup_target {
+            let snapshot = Some(self.create_backup(name, volume, target, parameters.skip_freeze).await?);
+            return Ok(WithConsistency { reply: csi::CreateSnapshotResponse { snapshot }, reason: None });
+        }
         let snapshot = self.take(name, volume, parameters.skip_freeze).await?;
         tracing::info!(snapshot = snapshot.id, volume = volume.0, "snapshot taken");
         let reply = csi::CreateSnapshotResponse { snapshot: Some(shown(&self.handles.scope().await?, &snapshot)) };
@@ -131,6 +137,9 @@ impl Calls {
         request: csi::DeleteSnapshotRequest,
     ) -> Outcome<csi::DeleteSnapshotResponse> {
         let text = present("snapshot_id", &request.snapshot_id)?;
+        if let Some(id) = backups::id_in(text) {
+            return self.delete_backup(id).await.map(|()| csi::DeleteSnapshotResponse {});
+        }
         let number = self.handles.number(text).await.map_err(|error| error.with_remedy(FOREIGN_SNAPSHOT_REMEDY))?;
         // A malformed id was never issued, so the snapshot counts as deleted.
         if let Some(id) = number {
@@ -157,6 +166,11 @@ impl Calls {
     }
 
     pub(super) async fn get_snapshot(&self, request: csi::GetSnapshotRequest) -> Outcome<csi::GetSnapshotResponse> {
+        if let Some(id) = backups::id_in(&request.snapshot_id) {
+            let found =
+                self.backup_as_snapshot(id).await?.ok_or_else(|| CsiError::NoSnapshot(request.snapshot_id.clone()))?;
+            return Ok(csi::GetSnapshotResponse { snapshot: Some(found) });
+        }
         let snapshot = self.snapshot(present("snapshot_id", &request.snapshot_id)?).await?;
         Ok(csi::GetSnapshotResponse { snapshot: Some(shown(&self.handles.scope().await?, &snapshot)) })
     }
@@ -167,6 +181,17 @@ impl Calls {
     ) -> Outcome<WithConsistency<csi::ListSnapshotsResponse>> {
         let page_size = u32::try_from(request.max_entries)
             .map_err(|_| CsiError::Capacity(CapacityError::Negative(request.max_entries.into())))?;
+        if let Some(id) = backups::id_in(&request.snapshot_id) {
+            let is_of_source =
+                |found: &csi::Snapshot| ["", &found.source_volume_id].contains(&request.source_volume_id.as_str());
+            let found = self.backup_as_snapshot(id).await?.filter(is_of_source);
+            let entries =
+                Vec::from_iter(found.map(|found| csi::list_snapshots_response::Entry { snapshot: Some(found) }));
+            return Ok(WithConsistency {
+                reply: csi::ListSnapshotsResponse { entries, next_token: String::new() },
+                reason: None,
+            });
+        }
         let source = self.handles.number(&request.source_volume_id).await?;
         if !request.snapshot_id.is_empty() {
             let found = match self.snapshot(&request.snapshot_id).await {

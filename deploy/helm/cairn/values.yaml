@@ -86,6 +86,42 @@ snapshots:
   groups: null
   groupClassName: cairn-group-snapshots
 
+# Backups to a bucket or a directory, and scheduled snapshots (docs/operating/backup.md).
+backup:
+  # Run the workers even without a target or a policy below, for snapshot policies that you set with `kubectl cairn`.
+  enabled: false
+  targets: []
+  # - name: offsite
+  #   url: s3://BUCKET/PREFIX
+  #   region: eu-central-1
+  #   # For a server other than AWS.
+  #   endpoint: https://s3.example.com
+  #   # A Secret in Cairn's namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  #   credentialsSecret: offsite-credentials
+  #   # A Secret with the wrapping key. Keep a copy outside the cluster: no backup can be read without it.
+  #   keySecret: offsite-key
+  # # A directory instead: any volume source that is not Cairn's, and that user 65532 can write.
+  # - {name: nas, volume: {nfs: {server: nas.example.com, path: /backups}}, keySecret: nas-key}
+  policies: []
+  # - name: nightly
+  #   schedule: "30 2 * * *"
+  #   namespaces: [shop]
+  #   selector: tier=database
+  #   target: offsite
+  #   keep: {daily: 7, weekly: 4, monthly: 6}
+  #   keepSnapshots: {last: 2}
+  # By default 2, or 1 with a single metadata member.
+  replicas: null
+  # How many volumes a worker backs up at once. Each needs about 120 MiB.
+  parallel: 2
+  resources:
+    requests: {cpu: 50m, memory: 256Mi}
+  # A volume source, such as {emptyDir: {}}, for a metadata backup that does not fit into the pod's 64 MiB of /dev/shm.
+  scratchVolume: {}
+  # For workload identity, with a target's ambientCredentials.
+  serviceAccountAnnotations: {}
+  podAnnotations: {}
+
 # I/O limits that a claim can switch between while it is in use (Kubernetes 1.34).
 volumeAttributesClasses:
   # null: on if the cluster serves this API.

@@ -91,6 +91,22 @@ impl Opened {
         entries(&self.expected["volumes"])?.try_for_each(|(name, hash)| self.check_export(name, hash))
     }
 
+    /// Runs the stored policy, and restores its new backup and the stored one. Clusters before version 7 have none.
+    ///
+    /// # Errors
+    /// With the first difference.
+    pub fn check_backups(&self) -> Result<()> {
+        let Some(stored) = self.expected.get("backup") else { return Ok(()) };
+        let new = self.json("backup policy run golden")?["backups"][0].take();
+        ensure!(new["incremental"] == true, "the stored base was not used: {new}");
+        for (backup, hash) in [(stored, &stored["sha256"]), (&new, &self.expected["volumes"]["backed-up"])] {
+            let id = text(&backup["id"])?;
+            self.cairn(&format!("backup restore {id} --name from-{id} --wait"))?;
+            self.check_export(&format!("from-{id}"), hash)?;
+        }
+        Ok(())
+    }
+
     /// Reads the claim's file in a pod, through the stored handles: from the claim, and from a new claim of its snapshot.
     ///
     /// # Errors

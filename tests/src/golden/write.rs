@@ -40,6 +40,9 @@ pub fn write(binary: &Path, version: u64, folder: &Path) -> Result<()> {
         if version >= 5 {
             writer.encrypted()?;
         }
+        if version >= 7 {
+            writer.backed_up()?;
+        }
         match ending {
             Ending::Clean => writer.stop()?,
             Ending::Killed => writer.kill()?,
@@ -114,6 +117,19 @@ impl Writer<'_> {
         self.create("rekeyed", 4, "--pool default")?;
         self.write("rekeyed", "before the rekey", &[(MIB, 8 * KIB)])?;
         site.line("volume rekey rekeyed --encryption secret").map(drop)
+    }
+
+    /// A target, a policy, and a volume that has changed since its backup.
+    fn backed_up(&mut self) -> Result<()> {
+        let site = self.site;
+        let bucket = site.root().join("files/bucket");
+        site.line(&format!("backup target add golden {} --key-file {KEY_FILE}", bucket.display()))?;
+        site.line("backup policy add golden --schedule @daily --selector backup --keep 9 --paused")?;
+        self.create("backed-up", 4, "--pool default --label backup=yes")?;
+        self.write("backed-up", "before the backup", &[(0, 8 * KIB), (2 * MIB, 8 * KIB)])?;
+        let id = site.json("backup policy run golden")?["backups"][0]["id"].take();
+        self.expected["backup"] = json!({"id": id, "sha256": self.hash("backed-up")?});
+        self.write("backed-up", "after the backup", &[(4 * KIB, 4 * KIB)])
     }
 
     fn snapshots_and_clones(&mut self) -> Result<()> {

@@ -39,6 +39,7 @@ fn scrub_and_read(cluster: &Opened, new_claim: &str) -> Result<()> {
 fn use_and_finalize(cluster: &mut Opened, version: u64) -> Result<()> {
     open(cluster, version)?;
     scrub_and_read(cluster, "before-finalize")?;
+    cluster.check_backups()?;
     cluster.undelete()?;
     cluster.import_diffs()?;
     cluster.write("before finalize")?;

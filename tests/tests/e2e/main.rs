@@ -3,6 +3,7 @@
 mod access;
 mod activity;
 mod attached;
+mod backup;
 mod claim_changes;
 mod claim_copies;
 mod cli_habits;

@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: runs the same jobs over each access path to Cairn and to its peer. Runs are interleaved, so noise
 //! affects all of them alike. `docs/design/performance.md` explains each measurement.
 
+mod backup;
 mod failures;
 mod gauge;
 mod idle;
@@ -76,6 +77,8 @@ enum Suite {
     Idle(idle::Options),
     /// TLS against plain TCP, and an encrypted volume against a plain one.
     Security(security::Options),
+    /// Backups to an S3 server, compared with restic, and instant restores.
+    Backup(backup::Options),
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -155,6 +158,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         Some(Suite::Failures(options)) => prepare().and_then(|_| failures::run(options)),
         Some(Suite::Idle(options)) => prepare().and_then(|_| idle::run(options)),
         Some(Suite::Security(options)) => prepare().and_then(|_| security::run(options)),
+        Some(Suite::Backup(options)) => prepare().and_then(|_| backup::run(options)),
         Some(Suite::Control(flags)) => flags.control(),
         Some(Suite::Scale(flags)) => flags.scale(),
         Some(Suite::Micro(flags)) => flags.micro(),

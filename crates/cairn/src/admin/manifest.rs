@@ -41,10 +41,15 @@ pub(crate) fn bound_json(volume: &meta::Volume, handle: Handle, claim: &Claim, r
     json!({"apiVersion": "v1", "kind": "List", "items": objects(volume, handle, claim, raw)})
 }
 
+/// The name of the volume's PersistentVolume.
+pub(super) fn volume_name(volume: &meta::Volume) -> String {
+    format!("cairn-vol-{}", volume.id)
+}
+
 /// The reclaim policy is Retain, so the volume stays if the claim is deleted again.
-fn objects(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: bool) -> [Value; 2] {
+pub(super) fn objects(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: bool) -> [Value; 2] {
     let (mode, storage) = (if raw { "Block" } else { "Filesystem" }, volume.size.to_string());
-    let name = format!("cairn-vol-{}", volume.id);
+    let name = volume_name(volume);
     let class = "";
     let persistent_volume = json!({
         "apiVersion": "v1",
@@ -81,7 +86,7 @@ fn objects(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: bool) -> [
     [persistent_volume, claim]
 }
 
-fn document(object: &Value) -> String {
+pub(super) fn document(object: &Value) -> String {
     format!("---\n{}", crate::output::yaml::document(object))
 }
 

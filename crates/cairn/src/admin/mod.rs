@@ -1,5 +1,6 @@
 //! The admin commands, and the options and metadata client that they share.
 
+mod backup;
 pub(crate) mod claims;
 mod df;
 mod gc;
@@ -43,6 +44,7 @@ use crate::failure::{Code, Failure};
 use crate::output::Format;
 use crate::security::credentials;
 
+pub(crate) use backup::{BackupVerb, run as backup};
 pub(crate) use df::run as df;
 pub(crate) use gc::{Gc, run as gc};
 pub(crate) use group::{GroupVerb, run as snapshot_group};

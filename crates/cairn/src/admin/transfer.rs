@@ -23,7 +23,8 @@ use clap::Args;
 use futures::TryStreamExt as _;
 use serde_json::json;
 
-use self::attachment::{Attached, Cluster, bar, unless_interrupted};
+use self::attachment::{Attached, Cluster};
+pub(super) use self::attachment::{bar, unless_interrupted};
 use self::files::Output;
 use super::volume::{all, find, to_json};
 use super::{KeyFile, Target, report, snapshot};

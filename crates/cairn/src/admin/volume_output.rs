@@ -9,6 +9,7 @@ use cairn_types::handle::Handle;
 use cairn_view::volume::{is_rekeying, parent};
 use serde_json::{Value, json};
 
+use super::backup::ago;
 use super::{key, labels, limits};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format, or_dash};
@@ -36,6 +37,12 @@ pub(super) fn to_json(volume: &meta::Volume) -> Value {
         "sector_size": volume.sector_bytes(), "limits": limits::to_json(volume.limits.as_ref()),
         "volume_group": (volume.volume_group != 0).then_some(volume.volume_group),
         "retention_s": volume.retention_s, "restoring": (volume.restoring != 0).then_some(volume.restoring),
+        "last_backup_at_s": (volume.last_backup_at_s != 0).then_some(volume.last_backup_at_s),
+        "source_backup": (!volume.source_backup.is_empty()).then_some(&volume.source_backup),
+        "backup_restore": volume.backup_source.as_ref().map(|source| {
+            let error = (!source.error.is_empty()).then_some(&source.error);
+            json!({"target": source.target, "size": source.size, "restored_through": source.restored_through, "error": error})
+        }),
         "deleted_at_s": volume.trashed.map(|trashed| trashed.deleted_at_s),
         "expires_at_s": volume.trashed.map(|trashed| trashed.expires_at_s),
     })
@@ -84,12 +91,17 @@ pub(super) async fn list(client: &MetaClient, volumes: &[meta::Volume], format: 
             or_dash(limits::shown(volume.limits.as_ref())),
             or_dash(volume.retention_s.map(duration::show).unwrap_or_default()),
             output::time(volume.created_at_s),
+            ago(volume.last_backup_at_s),
         ]);
         row
     });
     let mut heading = vec!["VOLUME", "ID", "SIZE", "POOL", "ATTACHED TO", "NAMESPACE", "CLAIM", "LABELS"];
     heading.extend(has_owners.then_some("OWNER"));
-    format.table(&heading, &["SNAPSHOTS", "PARENT", "ENCRYPTED", "LIMITS", "RETENTION", "CREATED"], rows);
+    format.table(
+        &heading,
+        &["SNAPSHOTS", "PARENT", "ENCRYPTED", "LIMITS", "RETENTION", "CREATED", "LAST BACKUP"],
+        rows,
+    );
     Ok(())
 }
 
@@ -133,6 +145,20 @@ pub(super) fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Out
     println!("snapshots   {}", volume.snapshots);
     if let Some(parent) = parent(volume) {
         println!("clone of    snapshot id:{} of volume id:{}", parent.snapshot, parent.volume);
+    }
+    if volume.last_backup_at_s != 0 {
+        println!("last backup {} ({})", output::time(volume.last_backup_at_s), ago(volume.last_backup_at_s));
+    }
+    if let Some(source) = &volume.backup_source {
+        let copied = size::percent(source.restored_through, source.size);
+        println!(
+            "restore     from backup {}, {copied} copied{}{}",
+            source.backup,
+            if source.error.is_empty() { "" } else { ": " },
+            source.error
+        );
+    } else if !volume.source_backup.is_empty() {
+        println!("restored    from backup {}", volume.source_backup);
     }
     if volume.restoring != 0 {
         println!("closed      while it is rolled back to snapshot id:{}", volume.restoring);

@@ -60,7 +60,7 @@ pub(crate) struct HostArgs {
     #[arg(long)]
     address: Option<IpAddr>,
     /// First port to use, 1024 to 65000; by default 7400. The metadata member, the join endpoint and the orchestrator use the
-    /// first five ports, and OSDs start at the base port plus 10.
+    /// first five ports, the backup worker the sixth, and OSDs start at the base port plus 10.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1024..=65000))]
     base_port: Option<u16>,
     /// This host's rack, for placement.

@@ -3,7 +3,8 @@
 use clap::ArgMatches;
 
 /// Commands that run in a pod, apart from the exceptions in [`route`].
-const IN_CLUSTER: [&str; 20] = [
+const IN_CLUSTER: [&str; 21] = [
+    "backup",
     "doctor",
     "status",
     "health",
@@ -77,17 +78,19 @@ pub(super) fn is_offered(command: &str) -> bool {
     IN_CLUSTER.contains(&command) || LOCAL.contains(&command)
 }
 
-/// Takes the options out, wherever they stand before `--`. After `explain` or `top`, the namespace is that command's own,
-/// and so is `--node` after `security`.
+/// Takes the options out, wherever they stand before `--`. After `explain`, `top` or `backup`, the namespace is that
+/// command's own, and so is `--node` after `security`.
 pub(super) fn split(args: impl IntoIterator<Item = String>) -> Result<(Options, Vec<String>), String> {
-    let (mut options, mut rest, mut args) = (Options::default(), Vec::new(), args.into_iter());
+    let (mut options, mut rest, mut args) = (Options::default(), Vec::<String>::new(), args.into_iter());
     while let Some(arg) = args.next() {
         let (name, value) = match arg.strip_prefix("-n").filter(|value| !value.is_empty()) {
             Some(value) => ("-n", Some(value.strip_prefix('=').unwrap_or(value))),
             None => arg.split_once('=').map_or((arg.as_str(), None), |(name, value)| (name, Some(value))),
         };
         let option = match name {
-            "-n" | "--namespace" if rest.first().is_none_or(|first| first != "explain" && first != "top") => {
+            "-n" | "--namespace"
+                if rest.first().is_none_or(|first| !["explain", "top", "backup"].contains(&first.as_str())) =>
+            {
                 &mut options.namespace
             }
             "--context" => &mut options.context,
@@ -129,8 +132,8 @@ pub(super) fn route(command: &ArgMatches, node: Option<&str>) -> Result<Route, S
     let unavailable =
         || Err(format!("`{name}` acts on the machine that runs it, so `kubectl cairn` does not offer it"));
     Ok(match (noun, verb) {
-        ("example", _) | ("key", "generate") => Route::Offline,
-        ("explain", _) => Route::Explain,
+        ("example", _) | ("key", "generate") | ("backup", "bucket") => Route::Offline,
+        ("explain", _) | ("backup", "restore") => Route::Explain,
         ("df" | "version" | "top" | "dashboard" | "support-bundle", _) if node.is_some() => {
             return Err(format!("`{name}` covers the whole cluster; leave out --node"));
         }
@@ -246,8 +249,8 @@ mod tests {
             command.get_subcommands().for_each(|command| check(noun, command));
         }
         let cli = crate::Cli::command();
-        let names =
-            IN_CLUSTER.iter().chain(&LOCAL).filter(|name| !["explain", "example", "top", "dashboard"].contains(name));
+        let with_own_namespace = ["explain", "example", "top", "dashboard", "backup"];
+        let names = IN_CLUSTER.iter().chain(&LOCAL).filter(|name| !with_own_namespace.contains(name));
         names.for_each(|name| check(name, cli.find_subcommand(name).unwrap()));
     }
 }

@@ -16,7 +16,8 @@ const AUDIENCE: &str = "enrol.cairn.dev";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 /// The chart's service accounts.
-const ROLES: [(&str, Role); 8] = [
+const ROLES: [(&str, Role); 9] = [
+    ("cairn-backup", Role::BackupWorker),
     ("cairn-osd", Role::Osd),
     ("cairn-attach", Role::Node),
     ("cairn-csi-node", Role::Node),
@@ -107,6 +108,7 @@ mod tests {
     fn the_chart_has_these_accounts_and_this_audience() {
         let chart = concat!(
             include_str!("../../../../deploy/kubernetes/cairn.yaml"),
+            include_str!("../../../../deploy/kubernetes/backup.yaml"),
             include_str!("../../../../deploy/kubernetes/snapshots.yaml")
         );
         assert!(chart.contains(&format!("audience: {AUDIENCE},")));

@@ -8,7 +8,10 @@ const MIN_WIDTH: usize = 60;
 
 /// Each heading ends in `commands`, by which the surface test finds them.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Daily commands", &["status", "health", "df", "top", "dashboard", "volume", "snapshot", "trash", "explain"]),
+    (
+        "Daily commands",
+        &["status", "health", "df", "top", "dashboard", "volume", "snapshot", "backup", "trash", "explain"],
+    ),
     (
         "Administration commands",
         &[
@@ -31,7 +34,18 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Support commands", &["version", "support-bundle", "bench", "completion", "man"]),
     (
         "Daemon commands",
-        &["attach", "keeper", "csi", "operator", "apiserver", "controllers", "scheduler", "agent", "relay"],
+        &[
+            "attach",
+            "keeper",
+            "csi",
+            "backup-worker",
+            "operator",
+            "apiserver",
+            "controllers",
+            "scheduler",
+            "agent",
+            "relay",
+        ],
     ),
     ("Probe and init container commands", &["ready", "locate"]),
 ];

@@ -44,7 +44,13 @@ pub fn channel(endpoint: &Endpoint, credentials: Option<Arc<Credentials>>) -> Ch
 /// The same with other TCP options.
 #[must_use]
 pub fn channel_over(endpoint: &Endpoint, tcp: HttpConnector, credentials: Option<Arc<Credentials>>) -> Channel {
-    lazy(endpoint, Arc::new(move |uri| Box::pin(dial(tcp.clone(), uri, credentials.clone()))))
+    lazy(endpoint, Arc::new(move |uri| Box::pin(dial(tcp.clone(), uri, credentials.clone(), Role::Meta))))
+}
+
+/// Like [`channel`], to a daemon of another role.
+#[must_use]
+pub fn channel_to(role: Role, endpoint: &Endpoint, credentials: Option<Arc<Credentials>>) -> Channel {
+    lazy(endpoint, Arc::new(move |uri| Box::pin(dial(tcp_connector(), uri, credentials.clone(), role))))
 }
 
 /// A channel that verifies the member and sends no certificate, for enrolment.
@@ -55,7 +61,7 @@ pub fn anonymous_channel(endpoint: &Endpoint, roots: &[Root]) -> Result<Channel,
     let config = tls::anonymous_client(roots)?;
     let connect = move |uri| -> BoxFuture<'static, _> {
         let config = Arc::clone(&config);
-        Box::pin(async move { handshake(connect(tcp_connector(), uri).await?, config).await })
+        Box::pin(async move { handshake(connect(tcp_connector(), uri).await?, config, Role::Meta).await })
     };
     Ok(lazy(endpoint, Arc::new(connect)))
 }
@@ -78,13 +84,18 @@ async fn connect(tcp: HttpConnector, uri: Uri) -> Result<Socket, DialError> {
     Ok(Socket(tcp.oneshot(uri).await?.into_inner()))
 }
 
-async fn dial(tcp: HttpConnector, uri: Uri, credentials: Option<Arc<Credentials>>) -> Result<Stream, DialError> {
+async fn dial(
+    tcp: HttpConnector,
+    uri: Uri,
+    credentials: Option<Arc<Credentials>>,
+    role: Role,
+) -> Result<Stream, DialError> {
     let socket = connect(tcp.clone(), uri.clone()).await?;
     let Some(credentials) = credentials else { return Ok(Stream::new(socket)) };
     let Some(identity) = credentials.current().map_err(|error| Untrusted(error.to_string()))? else {
         return Ok(Stream::new(socket).until(until_enrolled(&credentials)));
     };
-    match handshake(socket, identity.client_config()).await {
+    match handshake(socket, identity.client_config(), role).await {
         // The member serves an expired certificate nothing but its renewal, so dial again after that.
         Ok(stream) if identity.certificate.expires_at_s < now_s() + EXPIRY_MARGIN.as_secs() => {
             let expires_at_s = identity.certificate.expires_at_s;
@@ -103,17 +114,20 @@ async fn dial(tcp: HttpConnector, uri: Uri, credentials: Option<Arc<Credentials>
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
-#[error("the TLS handshake failed ({0}); check that the address is that of a metadata member with TLS enabled")]
-struct NoTls(io::Error);
+#[error(
+    "the TLS handshake failed ({0}); check that the address is that of a {daemon} with TLS enabled",
+    daemon = if *.1 == Role::Meta { "metadata member" } else { .1.as_str() }
+)]
+struct NoTls(io::Error, Role);
 
-async fn handshake(socket: Socket, config: Arc<ClientConfig>) -> Result<Stream, DialError> {
-    let error = match TlsConnector::from(config).connect(server_name(Role::Meta), socket).await {
+async fn handshake(socket: Socket, config: Arc<ClientConfig>, role: Role) -> Result<Stream, DialError> {
+    let error = match TlsConnector::from(config).connect(server_name(role), socket).await {
         Ok(tls) => return Ok(Stream::new(tls)),
         Err(error) => error,
     };
     Err(match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(cause @ rustls::Error::InvalidCertificate(_)) => Untrusted(explain(cause)).into(),
-        _ => NoTls(error).into(),
+        _ => NoTls(error, role).into(),
     })
 }
 

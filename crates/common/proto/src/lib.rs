@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod backups;
 pub mod claim;
 pub mod convert;
 mod sectors;
@@ -61,6 +62,12 @@ mod cairn {
             v1, "cairn.attach.v1"
         );
     }
+    pub(crate) mod backup {
+        generated!(
+            /// `cairn.backup.v1`: the backup repository, and the worker that reads it for nodes.
+            v1, "cairn.backup.v1"
+        );
+    }
     pub(crate) mod meta {
         sensitive_package!(
             /// `cairn.meta.v1`: the metadata service.
@@ -75,6 +82,7 @@ mod cairn {
     }
 }
 pub use cairn::attach::v1 as attach;
+pub use cairn::backup::v1 as backup;
 pub use cairn::meta::raft::v1 as meta_raft;
 pub use cairn::meta::v1 as meta;
 

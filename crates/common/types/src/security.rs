@@ -37,11 +37,13 @@ pub enum Role {
     Tenant,
     /// Reads status, lists and metrics.
     Viewer,
+    /// Cairn's backup worker. It reads all data, and writes the volumes that are being restored.
+    BackupWorker,
 }
 
 impl Role {
     /// Every role.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Admin,
         Self::Meta,
         Self::Osd,
@@ -52,6 +54,7 @@ impl Role {
         Self::Backup,
         Self::Tenant,
         Self::Viewer,
+        Self::BackupWorker,
     ];
 
     /// The name in certificates and in the CLI.
@@ -68,6 +71,7 @@ impl Role {
             Self::Backup => "backup",
             Self::Tenant => "tenant",
             Self::Viewer => "viewer",
+            Self::BackupWorker => "backup-worker",
         }
     }
 

@@ -61,6 +61,7 @@ features! {
     GrowingOsds = 4, "growing-osds", "OSDs that grow with their disks";
     Encryption = 5, "encryption", "encrypted volumes";
     MutualTls = 6, "mutual-tls", "mutual TLS, roles and tenants";
+    Backups = 7, "backups", "backups to S3 or a directory, and their schedules";
 }
 
 /// The replicated number that gates every new format and behaviour. It never goes down.

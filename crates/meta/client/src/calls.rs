@@ -570,4 +570,5 @@ mutating!(
     RekeyVolumeRequest,
     ChangeSecurityRequest,
     GrantAttachRequest,
+    ChangeBackupsRequest,
 );

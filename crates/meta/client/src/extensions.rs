@@ -26,6 +26,7 @@ impl MetaClient {
         request: meta::CreateVolumeV2Request,
     ) -> Result<meta::CreateVolumeReply, MetaError> {
         let extended = match request.sector_size {
+            _ if !request.backup.is_empty() => self.require_feature(Feature::Backups).await.map(|()| true)?,
             _ if request.key_id != 0 || !request.envelopes.is_empty() => {
                 self.require_feature(Feature::Encryption).await.map(|()| true)?
             }

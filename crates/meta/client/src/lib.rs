@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod activity;
+mod backups;
 mod calls;
 pub mod conditions;
 mod endpoints;

@@ -3,6 +3,7 @@
 //! The member has checked already that the role may call the method. Commands are checked here when they are applied, so
 //! the decision and the change see the same state. A volume of another owner is reported as missing.
 
+use cairn_proto::meta::change_backups_request::Change as Backups;
 use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::purge_trash_request::What;
@@ -18,7 +19,7 @@ use crate::attach::PROGRAM;
 use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Failure, Outcome, Refusal};
 use crate::state::StateRead;
-use crate::volume::{describe_volume, find, required, shown};
+use crate::volume::{by_id, describe_volume, find, required, shown};
 use crate::{record, snapshot};
 
 /// The node name of the CSI controller's background attachments.
@@ -144,7 +145,11 @@ impl Machine {
     /// It may also fill in a default that depends on the caller.
     pub(crate) fn authorize(&self, state: &dyn StateRead, caller: &Principal, payload: &mut Payload) -> Outcome<()> {
         self.check_not_revoked(caller)?;
+        if let Payload::ChangeBackups(request) = payload {
+            return authorize_backups(state, caller, request.change.as_ref());
+        }
         match caller.role() {
+            Role::BackupWorker => authorize_worker(state, caller, payload),
             Role::Osd => self.authorize_osd(caller, payload),
             Role::Node => authorize_node(state, caller, payload),
             Role::Tenant | Role::Backup => self.authorize_owner(state, caller, payload),
@@ -205,6 +210,7 @@ impl Machine {
         let own = |by: &Option<VolumeRef>| check_volume(state, &owner, by.as_ref());
         match payload {
             Payload::CreateVolume(r) => self.authorize_creation(state, caller, r),
+            Payload::CreateVolumeV2(r) if !r.backup.is_empty() => require(false, caller, "restore a backup"),
             Payload::CreateVolumeV2(r) => self.authorize_creation(state, caller, r.volume.get_or_insert_default()),
             Payload::ResizeVolume(r) => match (own(&r.volume)?, &tenant) {
                 (Some(volume), Some(tenant)) => {
@@ -331,6 +337,32 @@ impl Machine {
 
 fn whole_blocks(size: u64) -> u64 {
     size.checked_next_multiple_of(BLOCK_SIZE.into()).unwrap_or(u64::MAX)
+}
+
+fn authorize_backups(state: &dyn StateRead, caller: &Principal, change: Option<&Backups>) -> Outcome<()> {
+    let allowed = match (caller.role(), change) {
+        (Role::Admin | Role::BackupWorker, _) => true,
+        (Role::CsiController, Some(Backups::SubmitJob(_) | Backups::CancelJob(_) | Backups::RemoveBackups(_))) => true,
+        (Role::Node, Some(Backups::ReportRestore(report))) => {
+            let attachments = shown(&required(state, Some(&by_id(report.volume)))?).attachments;
+            attachments.iter().any(|held| held.generation == report.generation && held.node == caller.name())
+        }
+        _ => false,
+    };
+    require(allowed, caller, "make this change to backups")
+}
+
+/// A backup worker writes only the volumes that are being restored, and only while no node needs them.
+fn authorize_worker(state: &dyn StateRead, caller: &Principal, payload: &Payload) -> Outcome<()> {
+    if let Some((volumes, generation)) = attachment_named(state, payload)? {
+        let mut attachments = volumes.iter().flat_map(|record| &record.volume).flat_map(|volume| &volume.attachments);
+        let is_own = attachments.all(|held| held.generation != generation || held.node == BACKGROUND_NODE);
+        return require(is_own, caller, "act for an attachment on a node");
+    }
+    let Payload::Attach(request) = payload else { return Ok(()) };
+    let is_restoring = shown(&required(state, request.volume.as_ref())?).backup_source.is_some();
+    let is_modest = request.node == BACKGROUND_NODE && !request.steal && request.replaces == 0;
+    require(is_restoring && is_modest, caller, "attach a volume, except to restore it")
 }
 
 fn authorize_node(state: &dyn StateRead, caller: &Principal, payload: &Payload) -> Outcome<()> {

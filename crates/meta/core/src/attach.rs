@@ -13,6 +13,8 @@ use cairn_proto::meta::{
 use cairn_types::map::Location;
 use cairn_types::volume::AttachMode;
 
+use crate::access::BACKGROUND_NODE;
+use crate::backups::check_restored;
 use crate::machine::{ApplyCtx, Machine};
 use crate::network_fence::checked_addresses;
 use crate::refusal::{Outcome, Refusal};
@@ -104,6 +106,9 @@ impl Machine {
         self.check_node(&request.node)?;
         let mode = attach_mode_from(request.mode)?;
         sectors::check_mode(&record, mode)?;
+        if mode != AttachMode::Exclusive {
+            check_restored(&record)?;
+        }
         for other in &record.publications {
             let theirs = attach_mode_from(other.mode)?;
             if other.node == request.node && theirs == mode {
@@ -166,12 +171,21 @@ impl Machine {
         Ok(UnpublishVolumeReply {})
     }
 
-    pub(crate) fn attach(&mut self, ctx: &mut ApplyCtx<'_>, request: &AttachRequest) -> Outcome<AttachReply> {
+    /// `reads_backups`: the client can serve a volume that is being restored.
+    pub(crate) fn attach(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &AttachRequest,
+        reads_backups: bool,
+    ) -> Outcome<AttachReply> {
         let mut record = required(&ctx.state, request.volume.as_ref())?;
         self.check_node(&request.node)?;
         session_from(&request.data_session)?;
         let mode = attach_mode_from(request.mode)?;
         sectors::check_mode(&record, mode)?;
+        if !reads_backups || mode != AttachMode::Exclusive {
+            check_restored(&record)?;
+        }
         let held = record.volume.as_ref().map_or(&[][..], |volume| &volume.attachments);
         if let Some(same) = held.iter().find(|a| a.session == request.data_session) {
             if same.node == request.node && same.mode == request.mode {
@@ -193,7 +207,9 @@ impl Machine {
             return Err(Refusal::precondition(message).remedy("attach it anew").into());
         }
         if !request.steal && !is_published_only_to(&record, &request.node) {
-            check_attachments(&record, held.iter().filter(|a| !replaced(a)), mode)?;
+            // A backup worker attaches a new volume just when its user does.
+            let yields = |a: &Attachment| reads_backups && a.node == BACKGROUND_NODE;
+            check_attachments(&record, held.iter().filter(|a| !replaced(a) && !yields(a)), mode)?;
         }
         let generation = record.next_generation;
         let volume = record.volume.get_or_insert_default();
@@ -256,7 +272,8 @@ impl Machine {
         Ok(DetachReply {})
     }
 
-    /// Finishes flattening a clone. It must be attached exclusively, because other nodes would keep reading the parents.
+    /// Finishes flattening a clone, or restoring a backup.
+    /// It must be attached exclusively, because other nodes would keep reading the parents.
     pub(crate) fn release_parents(
         &mut self,
         ctx: &mut ApplyCtx<'_>,
@@ -286,7 +303,7 @@ impl Machine {
         }
         relocation::arrive(volume);
         let parents = std::mem::take(&mut volume.parents);
-        if !parents.is_empty() {
+        if self.end_restore(ctx, volume) || !parents.is_empty() {
             encryption::prune(&ctx.state, &mut record)?;
             self.write_volume(ctx, &record);
             self.unpin(ctx, &parents)?;

@@ -1,5 +1,6 @@
 //! The audit log: the latest destructive and administrative calls with their principals, as part of the replicated state.
 
+use cairn_proto::meta::change_backups_request::Change as Backups;
 use cairn_proto::meta::change_placement_request::Change as Placement;
 use cairn_proto::meta::change_security_request::Change as Security;
 use cairn_proto::meta::command::Payload;
@@ -8,11 +9,12 @@ use cairn_proto::meta::{
     AuditEvent, ListAuditEventsReply, ListAuditEventsRequest, SnapshotRef, VolumeRef, snapshot_group_ref, snapshot_ref,
     volume_group_ref, volume_ref,
 };
+use cairn_types::Feature;
 
 use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::Corrupt;
 use crate::state::StateRead;
-use crate::{keys, record, snapshot, volume};
+use crate::{backups, keys, record, snapshot, version, volume};
 
 /// The number of events that are kept.
 pub const KEPT: u64 = 10_000;
@@ -32,6 +34,22 @@ pub fn describe(state: Option<&dyn StateRead>, payload: &Payload) -> Option<(&'s
             Some(What::All(_)) => ("purge-trash", "all".to_owned()),
             _ => return None,
         },
+        // Every backup deletes one, which would push all other events out of the log.
+        Payload::DeleteSnapshot(r) if state.is_some_and(|state| is_backup_base(state, r.snapshot.as_ref())) => {
+            return None;
+        }
+        Payload::ChangeBackups(r) => match r.change.as_ref()? {
+            Backups::SetTarget(target) => ("set-backup-target", format!("{} at {}", target.name, target.url)),
+            Backups::RemoveTarget(name) => ("remove-backup-target", name.clone()),
+            Backups::SetPolicy(policy) => ("set-backup-policy", policy.name.clone()),
+            Backups::RemovePolicy(name) => ("remove-backup-policy", name.clone()),
+            Backups::RemoveBackups(all) if !all.dry_run => ("delete-backups", all.ids.join(" ")),
+            Backups::HoldBackup(hold) if !hold.held => ("release-backup", hold.id.clone()),
+            _ => return None,
+        },
+        Payload::CreateVolumeV2(r) if !r.backup.is_empty() => {
+            ("restore-backup", format!("{} as {}", r.backup, r.volume.as_ref()?.name))
+        }
         Payload::DeleteSnapshot(r) => ("delete-snapshot", snapshot_name(state, r.snapshot.as_ref())),
         Payload::DeleteSnapshotGroup(r) => match r.group.as_ref()?.by.as_ref()? {
             snapshot_group_ref::By::Id(id) => ("delete-snapshot-group", format!("id:{id}")),
@@ -44,7 +62,9 @@ pub fn describe(state: Option<&dyn StateRead>, payload: &Payload) -> Option<(&'s
         Payload::Attach(r) if r.restores != 0 => {
             ("roll-back-volume", format!("{} to id:{}", volume(&r.volume), r.restores))
         }
-        Payload::Attach(r) if r.steal => ("take-over-volume", format!("{} on {}", volume(&r.volume), r.node)),
+        Payload::Attach(r) | Payload::AttachRestoring(r) if r.steal => {
+            ("take-over-volume", format!("{} on {}", volume(&r.volume), r.node))
+        }
         Payload::GrantAttach(r) => ("grant-attach", format!("{} on {}", volume(&r.volume), r.node)),
         Payload::RekeyVolume(r) => ("rekey-volume", volume(&r.volume)),
         Payload::RewrapVolumeKeys(r) => ("rotate-volume-key", format!("id:{}", r.data)),
@@ -78,6 +98,12 @@ pub fn describe(state: Option<&dyn StateRead>, payload: &Payload) -> Option<(&'s
         },
         _ => return None,
     })
+}
+
+fn is_backup_base(state: &dyn StateRead, by: Option<&SnapshotRef>) -> bool {
+    let found = snapshot::find(state, by).ok().flatten().and_then(|record| record.snapshot);
+    found.as_ref().is_some_and(backups::is_base_snapshot)
+        && version::of_state(state).is_ok_and(|version| version.allows(Feature::Backups))
 }
 
 /// A record that cannot be read is left to the command, which stops the member.

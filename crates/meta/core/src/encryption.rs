@@ -13,6 +13,7 @@ use cairn_types::volume::AttachMode;
 use cairn_types::{PoolId, SnapId, VolumeId};
 
 use crate::attach::{rollback_in_progress, superseded};
+use crate::backups::{check_restored, lasting_snapshots};
 use crate::capacity::human;
 use crate::health::counted;
 use crate::machine::{ApplyCtx, Machine};
@@ -203,6 +204,7 @@ impl Machine {
         let what = format!("re-encrypting {} needs up to {}", describe_volume(&record), human(volume.size));
         self.check_space(&pool, volume.size, &what)?;
 
+        record = self.drop_base_snapshots(ctx, record)?;
         let key_id = envelope.key_id;
         let ids = key_ids(volume.key_id, &volume.parents).chain([key_id]).collect();
         record.envelopes.insert(0, envelope);
@@ -213,17 +215,18 @@ impl Machine {
     }
 }
 
-fn check_rekey(state: &dyn StateRead, record: &VolumeRecord, mode: AttachMode) -> Result<(), Refusal> {
+fn check_rekey(state: &dyn StateRead, record: &VolumeRecord, mode: AttachMode) -> Outcome<()> {
+    check_restored(record)?;
     let (name, volume) = (describe_volume(record), shown(record));
     let (message, remedy) = if mode != AttachMode::Exclusive {
         (format!("{name} is attached shared or read-only"), "detach it everywhere, and try again".to_owned())
     } else if volume.restoring != 0 {
-        return Err(rollback_in_progress(state, record));
+        return Err(rollback_in_progress(state, record).into());
     } else if !volume.moves_to.is_empty() {
         let remedy = format!("finish that first: cairn volume move {} --pool {} --wait", volume.name, volume.moves_to);
         (format!("{name} is being moved or re-encrypted"), remedy)
-    } else if volume.snapshots > 0 {
-        let snapshots = counted(volume.snapshots as usize, "snapshot", "snapshots");
+    } else if let lasting @ 1.. = lasting_snapshots(state, record)? {
+        let snapshots = counted(lasting, "snapshot", "snapshots");
         let remedy = "delete them first (cairn snapshot ls), and flatten the clones that still read deleted ones";
         (format!("{name} has {snapshots}, which cannot be re-encrypted"), remedy.to_owned())
     } else if volume.parents.len() >= snapshot::GENERATIONS {
@@ -232,5 +235,5 @@ fn check_rekey(state: &dyn StateRead, record: &VolumeRecord, mode: AttachMode) -
     } else {
         return Ok(());
     };
-    Err(Refusal::precondition(message).remedy(remedy))
+    Err(Refusal::precondition(message).remedy(remedy).into())
 }

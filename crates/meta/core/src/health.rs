@@ -18,6 +18,10 @@ const SLOW_MS: u64 = 1000;
 
 /// Every code there is, with what it means. `docs/operating/health.md` has a section on each.
 pub const CODES: &[(&str, &str)] = &[
+    ("BACKUP_DAMAGED", "backups cannot be restored in full"),
+    ("BACKUP_FAILED", "a backup target cannot be used, or the last run of a policy failed"),
+    ("BACKUP_OVERDUE", "backups do not run on time"),
+    ("BACKUP_RESTORE_FAILED", "volumes cannot be copied from their backups"),
     ("META_CLOCK_SKEW", "the clocks of metadata members differ"),
     ("META_DISK_FULL", "the filesystem of a metadata member is full"),
     ("META_DISK_LOW", "the filesystem of a metadata member is nearly full"),
@@ -314,6 +318,7 @@ mod tests {
         let codes: Vec<&str> = CODES.iter().map(|(code, _)| *code).collect();
         assert_eq!(sections, codes);
         let sources = [
+            include_str!("backups/health.rs"),
             include_str!("conditions.rs"),
             include_str!("health.rs"),
             include_str!("health_placement.rs"),

@@ -36,6 +36,9 @@
 //! | `S` | `SecurityRecord`; this and the next two from cluster version 6 on |
 //! | `C` principal | `Credential` |
 //! | `A` id | `AuditEvent` |
+//! | `B` ... | see [`backups`]; from cluster version 7 on |
+
+pub(crate) mod backups;
 
 use cairn_types::{OsdId, PgId, PoolId, SnapId, VolumeId};
 

@@ -16,6 +16,7 @@ pub mod access;
 mod attach;
 pub mod audit;
 mod backfills;
+pub mod backups;
 mod capacity;
 mod change;
 mod clock;

@@ -22,6 +22,7 @@ use cairn_types::{ClusterVersion, Epoch, OsdId, PgId, PoolId, VolumeId};
 use prost::Message;
 use uuid::Uuid;
 
+use crate::backups::Backups;
 use crate::clock;
 use crate::encryption::Requested;
 use crate::history::{History, Touched};
@@ -139,6 +140,7 @@ pub struct Machine {
     pub(crate) mutes: MutesRecord,
     pub(crate) fences: NetworkFencesRecord,
     pub(crate) security: SecurityState,
+    pub(crate) backups: Backups,
     pub(crate) index: Index,
     pub(crate) fenced_at: Epoch,
     sessions: Sessions,
@@ -199,6 +201,7 @@ impl Machine {
             mutes: record::load(state, keys::MUTES)?.unwrap_or_default(),
             fences: record::load(state, keys::NETWORK_FENCES)?.unwrap_or_default(),
             security: SecurityState::open(state)?,
+            backups: Backups::open(state)?,
             index: Index::default(),
             fenced_at: Epoch::default(),
             sessions: Sessions::open(state)?,
@@ -360,6 +363,10 @@ impl Machine {
                 .remedy("wait until the first leader is elected")
                 .into());
         }
+        let reads_backups = matches!(payload, Payload::AttachRestoring(_));
+        if let Payload::AttachRestoring(request) = payload {
+            payload = Payload::Attach(request);
+        }
         if !command.principal.is_empty() {
             let caller = security::parse(&command.principal)?;
             self.authorize(&ctx.state, &caller, &mut payload)?;
@@ -399,7 +406,7 @@ impl Machine {
             Payload::RegisterNode(r) => Answer::RegisterNode(self.register_node(ctx, r)?),
             Payload::PublishVolume(r) => Answer::PublishVolume(self.publish_volume(ctx, &r)?),
             Payload::UnpublishVolume(r) => Answer::UnpublishVolume(self.unpublish_volume(ctx, &r)?),
-            Payload::Attach(r) => Answer::Attach(self.attach(ctx, &r)?),
+            Payload::Attach(r) | Payload::AttachRestoring(r) => Answer::Attach(self.attach(ctx, &r, reads_backups)?),
             Payload::Detach(r) => Answer::Detach(self.detach(ctx, &r)?),
             Payload::ReleaseParents(r) => Answer::ReleaseParents(self.release_parents(ctx, &r)?),
             Payload::MoveVolume(r) => Answer::MoveVolume(self.move_volume(ctx, &r)?),
@@ -430,6 +437,7 @@ impl Machine {
             Payload::RewrapVolumeKeys(r) => Answer::RewrapVolumeKeys(self.rewrap_volume_keys(ctx, &r)?),
             Payload::RekeyVolume(r) => Answer::EnterPool(self.rekey_volume(ctx, r)?),
             Payload::ChangeSecurity(r) => Answer::ChangeSecurity(self.change_security(ctx, r)?),
+            Payload::ChangeBackups(r) => Answer::ChangeBackups(self.change_backups(ctx, r)?),
             Payload::RecordCredential(r) => self.record_credential(ctx, r).map(|()| done())?,
             Payload::GrantAttach(r) => self.grant_attach(ctx, r).map(|()| done())?,
             Payload::AdoptPolicy(r) => self.adopt_policy(ctx, r).map(|()| done())?,

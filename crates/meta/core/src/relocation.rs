@@ -18,6 +18,7 @@ use cairn_types::volume::AttachMode;
 use cairn_types::{PoolId, VolumeId};
 
 use crate::attach::{mode_name, rollback_in_progress, superseded};
+use crate::backups::{check_restored, lasting_snapshots};
 use crate::capacity::human;
 use crate::health::counted;
 use crate::machine::{ApplyCtx, Machine};
@@ -61,7 +62,6 @@ impl Machine {
         request: &MoveVolumeRequest,
     ) -> Outcome<MoveVolumeReply> {
         let mut record = required(&ctx.state, request.volume.as_ref())?;
-        let before = record.clone();
         let pool = pool::named(&self.map, &request.pool)?.clone();
         let stays = shown(&record).pool == pool.id.0;
         if !stays {
@@ -71,6 +71,10 @@ impl Machine {
             return Ok(MoveVolumeReply { volume: Some(shown(&record)) });
         }
         let held = was_attached(&record);
+        if !stays && !held {
+            record = self.drop_base_snapshots(ctx, record)?;
+        }
+        let before = record.clone();
         let volume = record.volume.get_or_insert_default();
         if stays && !is_arriving(volume) {
             volume.moves_to.clear();
@@ -96,8 +100,9 @@ impl Machine {
         if volume.restoring != 0 {
             return Err(rollback_in_progress(state, record).into());
         }
-        if volume.snapshots > 0 {
-            let snapshots = counted(volume.snapshots as usize, "snapshot", "snapshots");
+        check_restored(record)?;
+        if let lasting @ 1.. = lasting_snapshots(state, record)? {
+            let snapshots = counted(lasting, "snapshot", "snapshots");
             let message = format!("{name} has {snapshots}, which would stay behind");
             let remedy = "delete them first (cairn snapshot ls), and flatten the clones that still read deleted ones";
             return Err(Refusal::precondition(message).remedy(remedy).into());
@@ -143,6 +148,7 @@ impl Machine {
         }
         let pool = pool::named(&self.map, &volume.moves_to)?.clone();
         self.check_move(&ctx.state, &record, &pool)?;
+        let record = self.drop_base_snapshots(ctx, record)?;
         let moved = self.switch_location(ctx, record, &pool, volume.key_id)?;
         Ok(EnterPoolReply { volume: Some(shown(&moved)), epoch: self.coming_epoch().0 })
     }

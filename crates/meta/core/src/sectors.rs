@@ -38,6 +38,9 @@ impl Machine {
         ctx: &mut ApplyCtx<'_>,
         request: CreateVolumeV2Request,
     ) -> Outcome<CreateVolumeReply> {
+        if !request.backup.is_empty() {
+            return self.restore_backup(ctx, request);
+        }
         let wanted = (request.sector_size != 0).then(|| stored(request.sector_size)).transpose()?;
         let key = Requested { key_id: request.key_id, envelopes: request.envelopes };
         let reply = self.create_volume(ctx, request.volume.unwrap_or_default(), wanted, &key)?;

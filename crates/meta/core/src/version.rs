@@ -20,6 +20,8 @@ pub fn feature_of(payload: &Payload) -> Option<Feature> {
         Payload::MuteHealth(request) if !mutes::FIRST_CODES.contains(&request.code.as_str()) => {
             Some(Feature::MuteNewChecks)
         }
+        Payload::CreateVolumeV2(request) if !request.backup.is_empty() => Some(Feature::Backups),
+        Payload::ChangeBackups(_) | Payload::AttachRestoring(_) => Some(Feature::Backups),
         Payload::CreateVolumeV2(request) if request.key_id != 0 || !request.envelopes.is_empty() => {
             Some(Feature::Encryption)
         }

@@ -92,6 +92,10 @@ fn erase(ctx: &mut ApplyCtx<'_>, record: &VolumeRecord) {
     }
 }
 
+pub(crate) fn by_id(id: u64) -> VolumeRef {
+    VolumeRef { by: Some(volume_ref::By::Id(id)) }
+}
+
 /// The record of a volume by id or name, unless it is deleted.
 pub(crate) fn find(state: &dyn StateRead, by: Option<&VolumeRef>) -> Result<Option<VolumeRecord>, Corrupt> {
     let id = match by.and_then(|by| by.by.as_ref()) {
@@ -341,6 +345,7 @@ impl Machine {
 
     /// Deletes a volume whose name is already released. Primaries purge its data, after its snapshots are gone.
     pub(crate) fn destroy(&mut self, ctx: &mut ApplyCtx<'_>, mut record: VolumeRecord) -> Outcome<()> {
+        self.end_restore(ctx, record.volume.get_or_insert_default());
         let volume = shown(&record);
         self.tallies.entry(PoolId(volume.pool)).or_default().remove(&volume);
         if volume.snapshots > 0 {
@@ -458,7 +463,7 @@ fn check_same(
         format!("it is in pool `{}` and not in `{}`", existing.pool_name, pool.name)
     } else if existing.size != size {
         format!("it has {} bytes and not {size}", existing.size)
-    } else if theirs != source {
+    } else if theirs != source || !existing.source_backup.is_empty() {
         "it was made of something else".to_owned()
     } else if existing.labels != request.labels {
         "its labels are others".to_owned()

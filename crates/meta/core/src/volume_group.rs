@@ -188,3 +188,7 @@ impl Machine {
 fn id_of(record: &VolumeGroupRecord) -> u64 {
     record.group.as_ref().map_or(0, |group| group.id)
 }
+
+pub(crate) fn check_exists(state: &dyn StateRead, id: u64) -> Outcome<()> {
+    known(state, Some(&VolumeGroupRef { by: Some(volume_group_ref::By::Id(id)) })).map(drop)
+}

@@ -14,6 +14,7 @@ use cairn_proto::etcdserverpb::lease_server::LeaseServer;
 use cairn_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use cairn_proto::etcdserverpb::watch_server::WatchServer;
 use cairn_proto::meta::MembersRecord;
+use cairn_proto::meta::backups_server::BackupsServer;
 use cairn_proto::meta::extensions_server::ExtensionsServer;
 use cairn_proto::meta::meta_server::MetaServer;
 use cairn_proto::meta::security_server::SecurityServer;
@@ -414,6 +415,7 @@ impl Member {
             .add_service(SecurityServer::new(security).max_decoding_message_size(MAX_SECURITY_REQUEST_BYTES))
             .add_service(RaftServer::new(raft).max_decoding_message_size(MAX_FRAME_BYTES))
             .add_service(MetaServer::from_arc(Arc::clone(&meta)).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(BackupsServer::from_arc(Arc::clone(&meta)).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(ExtensionsServer::from_arc(meta).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(UpgradeServer::new(upgrade))
             .add_service(ActivityService::server(self.gateway.clone(), stop.clone()))

@@ -132,7 +132,8 @@ pub struct OsdDisk {
 pub struct Network {
     /// This host's address.
     pub address: IpAddr,
-    /// The first of its ports: the metadata member, the join endpoint, three for the orchestrator, then the OSDs.
+    /// The first of its ports: the metadata member, the join endpoint, three for the orchestrator, the backup worker,
+    /// then the OSDs.
     pub base_port: u16,
     /// Storage daemons may accept plaintext on an address that is not loopback.
     pub insecure_listen: bool,
@@ -180,10 +181,15 @@ impl Network {
         SocketAddr::new(self.address, self.base_port + 1)
     }
 
-    /// The ports of the storage daemons, which pods must not reach: `7400,7410-7473`.
+    /// Where the backup worker listens.
+    pub(crate) fn backup_address(&self) -> SocketAddr {
+        SocketAddr::new(self.address, self.base_port + 5)
+    }
+
+    /// The ports of the storage daemons, which pods must not reach: `7400,7405,7410-7473`.
     pub(crate) fn storage_ports(&self) -> String {
         let first = u32::from(self.base_port + OSD_PORTS);
-        format!("{},{first}-{}", self.base_port, first + MAX_OSDS - 1)
+        format!("{},{},{first}-{}", self.base_port, self.backup_address().port(), first + MAX_OSDS - 1)
     }
 
     fn osd_address(&self, index: u32) -> String {

@@ -141,6 +141,12 @@ impl Layout {
         self.root.join(format!("osd-{number}.img"))
     }
 
+    /// The secrets of backup targets. The host runs a backup worker if it exists.
+    #[must_use]
+    pub fn backup(&self) -> PathBuf {
+        self.root().join("backup")
+    }
+
     /// State of the attach daemon.
     #[must_use]
     pub fn attach(&self) -> PathBuf {

@@ -10,6 +10,9 @@ use crate::disks::Search;
 use crate::orchestrator::Orchestrator;
 use crate::{Cluster, Layout, runtime};
 
+/// The key file of encrypted volumes, in [`Layout::backup`]. No target can have this name.
+pub const VOLUME_KEYS: &str = "volume.keys";
+
 /// One process to keep running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
@@ -57,6 +60,8 @@ pub enum RoleKind {
     Attach,
     /// The CSI driver.
     Csi,
+    /// The backup worker.
+    Backup,
     /// The API server.
     ApiServer,
     /// Forwards this host's API connections to a healthy API server.
@@ -79,6 +84,7 @@ pub fn all(layout: &Layout, cluster: &Cluster) -> Vec<Role> {
     roles.push(keeper(layout));
     roles.push(attach(layout, cluster));
     roles.push(csi(layout, cluster));
+    roles.extend((cluster.trust.is_admin() && layout.backup().is_dir()).then(|| backup_worker(layout, cluster)));
     if let Some(orchestrator) = &cluster.orchestrator {
         roles.extend(orchestrator.control_plane.then(|| apiserver(layout, cluster, orchestrator)));
         roles.extend(orchestrator.relay_port.map(|_| relay(layout)));
@@ -179,6 +185,26 @@ fn csi(layout: &Layout, cluster: &Cluster) -> Role {
     }
     let role = args.with("--mode", "node").role_with_metrics(layout, "csi".into(), RoleKind::Csi);
     Role { credentials: Some(StorageRole::Node), ..role }
+}
+
+fn backup_worker(layout: &Layout, cluster: &Cluster) -> Role {
+    let listen = cluster
+        .network
+        .as_ref()
+        .map_or_else(|| "127.0.0.1:0".to_owned(), |network| network.backup_address().to_string());
+    let mut args = Args::of("backup-worker")
+        .with("--name", &cluster.node)
+        .with("--meta", cluster.meta_endpoints().join(","))
+        .with("--listen", listen)
+        .with("--secrets", layout.backup().display())
+        .with("--scratch", layout.backup().display())
+        .with("--key-file", layout.backup().join(VOLUME_KEYS).display())
+        .with("--issuer", layout.credentials(StorageRole::Admin).display())
+        .with_insecure_listen(cluster);
+    if cluster.orchestrator.is_some() && layout.kubeconfig().exists() {
+        args = args.with("--kubeconfig", layout.kubeconfig().display());
+    }
+    args.role_with_metrics(layout, "backup-worker".into(), RoleKind::Backup)
 }
 
 fn apiserver(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
@@ -297,6 +323,7 @@ impl Args {
             RoleKind::Osd => Some(StorageRole::Osd),
             RoleKind::Attach => Some(StorageRole::Node),
             RoleKind::Csi => Some(StorageRole::CsiController),
+            RoleKind::Backup => Some(StorageRole::BackupWorker),
             RoleKind::ApiServer => Some(StorageRole::ApiServer),
             RoleKind::Keeper | RoleKind::Relay | RoleKind::Containerd | RoleKind::Client | RoleKind::Agent => None,
         };

@@ -130,7 +130,7 @@ pub fn enrol_locally(layout: &Layout, node: &str, roles: &[Role], mode: Security
 /// When a file cannot be written.
 pub fn create(layout: &Layout, node: &str, control_plane: bool, mode: SecurityMode) -> Result<(), IdentityError> {
     // An interrupted attempt may have left them.
-    HOST_ROLES.into_iter().try_for_each(|role| remove_dir(&layout.credentials(role)))?;
+    HOST_ROLES.into_iter().chain([Role::BackupWorker]).try_for_each(|role| remove_dir(&layout.credentials(role)))?;
     match mode {
         SecurityMode::Off => Ok(()),
         _ => enrol_locally(layout, node, &Trust::Admin.roles(true, control_plane), mode).map(drop),

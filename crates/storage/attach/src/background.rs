@@ -1,4 +1,4 @@
-//! The daemon's periodic work, on one timer: pool moves, flattening of deep clones, and health conditions.
+//! The daemon's periodic work, on one timer: restores, pool moves, flattening of deep clones, and health conditions.
 //!
 //! The cluster's metadata says what is to be moved or flattened, so both go on by themselves after a restart, here or on
 //! the node that attaches the volume next.
@@ -21,6 +21,7 @@ use crate::source::{AttachedDevice, SourceError};
 const TICK: Duration = Duration::from_secs(1);
 /// The pause after a failed move or flatten.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Failures of one volume's flatten in a row that make a health condition.
 const FLATTEN_FAILURES: u32 = 3;
 
@@ -44,7 +45,7 @@ impl Daemon {
                 _ = clock.tick() => {
                     let mut devices = self.exclusive_devices().await;
                     let idle = devices.iter().filter(|(volume, _)| moving.insert(**volume));
-                    moves.extend(idle.map(|(volume, device)| move_volume(*volume, device.clone())));
+                    moves.extend(idle.map(|(volume, device)| copy_into(*volume, device.clone())));
                     devices.retain(|_, device| device.parents() >= FLATTEN_DEPTH);
                     let next = retries.next(Instant::now(), devices.keys().copied().collect());
                     if let Some(volume) = next.filter(|_| flattens.is_empty()) {
@@ -66,8 +67,17 @@ impl Daemon {
     }
 }
 
-/// Returns the volume when it is to be checked again.
-async fn move_volume(volume: VolumeId, device: Arc<dyn AttachedDevice>) -> VolumeId {
+/// Finishes a restore or a pool move. Returns the volume when it is to be checked again.
+async fn copy_into(volume: VolumeId, device: Arc<dyn AttachedDevice>) -> VolumeId {
+    match device.restore(&format!("restore-{volume}")).await {
+        Ok(false) => {}
+        Ok(true) => tracing::info!(%volume, "volume restored; it no longer reads from its backup"),
+        Err(error) => {
+            tracing::warn!(%volume, %error, "restore from backup stopped; will retry");
+            tokio::time::sleep(RESTORE_RETRY_DELAY).await;
+            return volume;
+        }
+    }
     match device.move_to_pool(&format!("move-{volume}")).await {
         Ok(false) => {}
         Ok(true) => tracing::info!(%volume, "volume moved to its new pool"),

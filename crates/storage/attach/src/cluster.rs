@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use cairn_client::{
-    AttachError, Claim, DataKey, Holding, Keyring, Keys, Options, SnapshotGate, Stall, Volume, VolumeError,
+    AttachError, Backing, Claim, DataKey, Holding, Keyring, Keys, Options, SnapshotGate, Stall, Volume, VolumeError,
 };
 use cairn_meta_client::{MapWatch, MetaClient, MetaError};
 use cairn_proto::meta;
@@ -20,6 +20,7 @@ use tokio::sync::{Mutex, MutexGuard, RwLock, mpsc};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
+use crate::backup_reader::BackupReader;
 use crate::device::{BlockDevice, IoError};
 use crate::labels::VolumeLabels;
 use crate::lanes::{Lane, Lanes};
@@ -136,7 +137,10 @@ impl VolumeSource for Cluster {
         Keys::of_volume(&volume, &request.keyring)?;
         let (node, mode, steal) = (self.node.0.clone(), request.mode, request.steal);
         let claim = Claim { volume: request.volume, node, mode, steal, replaces: request.continues, restores: None };
-        let (holding, volume) = Holding::attach_volume(&service, &claim).await?;
+        let (holding, volume) = match volume.backup_source {
+            Some(_) => Holding::attach_restoring(&service, &claim).await?,
+            None => Holding::attach_volume(&service, &claim).await?,
+        };
         tracing::info!(
             volume = %request.volume, attachment_generation = %holding.generation,
             io_session_id = %holding.session, map_epoch = %holding.epoch,
@@ -151,9 +155,11 @@ impl VolumeSource for Cluster {
                 return Err(missing.into());
             }
         };
+        let reader = |source| Arc::new(BackupReader::new(self.meta.clone(), request.volume, generation, source)) as _;
+        let backing = volume.backup_source.clone().map(reader);
         let device = ClusterDevice::open(
             request.volume,
-            Opening { holding, keys, keyring: request.keyring.clone() },
+            Opening { holding, keys, keyring: request.keyring.clone(), backing },
             self.maps.clone(),
             self.meta.clone(),
             self.lanes.least_loaded(),
@@ -199,6 +205,8 @@ struct ClusterDevice {
     /// Callers that wait for `copying`.
     copy_waiters: AtomicUsize,
     parents: AtomicUsize,
+    /// The backup that the volume is being restored from.
+    backing: std::sync::Mutex<Option<Arc<dyn Backing>>>,
     gate_sender: mpsc::UnboundedSender<SnapshotGate>,
     gates: std::sync::Mutex<Option<mpsc::UnboundedReceiver<SnapshotGate>>>,
     /// The last failed request: when, why, and its bytes.
@@ -223,11 +231,12 @@ struct Opening {
     holding: Holding,
     keys: Keys,
     keyring: Keyring,
+    backing: Option<Arc<dyn Backing>>,
 }
 
 impl Session {
     fn open(
-        Opening { holding, keys, keyring }: Opening,
+        Opening { holding, keys, keyring, backing }: Opening,
         maps: &MapWatch,
         meta: &MetaClient,
         lane: &Lane,
@@ -236,7 +245,7 @@ impl Session {
         let _within = lane.runtime.enter();
         // An I/O error would cost the filesystem its mount. Requests that wait are served by a successor of the right build.
         let (volume, gate) =
-            Volume::open_gated_with_keys(&holding, &keys, maps.clone(), meta.clone(), Options::default());
+            Volume::open_with_backing(&holding, &keys, backing, maps.clone(), meta.clone(), Options::default());
         // A gate that is dropped holds no snapshot back.
         drop(gates.send(gate));
         Self { holding, keyring, volume, throttled_before: Duration::ZERO }
@@ -372,6 +381,21 @@ impl AttachedDevice for ClusterDevice {
         Ok(true)
     }
 
+    async fn restore(&self, request_id: &str) -> Result<bool, SourceError> {
+        let Some(backing) = self.backing.lock().unwrap_or_else(PoisonError::into_inner).clone() else {
+            return Ok(false);
+        };
+        let (volume, generation) = {
+            let session = self.session.read().await;
+            (session.volume.clone(), session.holding.generation)
+        };
+        let meta = self.meta.with_request_id(request_id);
+        let copied = cairn_transfer::hydrate(&meta, (self.id, generation), &volume, &*backing).await;
+        copied.map_err(|error| SourceError::Refused { code: Code::Aborted, message: error.to_string() })?;
+        *self.backing.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        Ok(true)
+    }
+
     async fn rekey(&self, key: DataKey, envelope: meta::KeyEnvelope, request_id: &str) -> Result<(), SourceError> {
         self.meta.with_request_id(request_id).require_feature(Feature::Encryption).await?;
         // Waiting could take hours, and the caller holds the volume's lock.
@@ -397,6 +421,7 @@ impl ClusterDevice {
     fn open(id: VolumeId, opening: Opening, maps: MapWatch, meta: MetaClient, lane: Arc<Lane>) -> Self {
         let size = AtomicU64::new(opening.holding.size);
         let parents = AtomicUsize::new(opening.holding.parents.len());
+        let backing = opening.backing.clone().into();
         let (gate_sender, gates) = mpsc::unbounded_channel();
         let session = Arc::new(RwLock::new(Session::open(opening, &maps, &meta, &lane, &gate_sender)));
         Self {
@@ -406,6 +431,7 @@ impl ClusterDevice {
             copying: Mutex::new(()),
             copy_waiters: AtomicUsize::new(0),
             parents,
+            backing,
             gate_sender,
             gates: Some(gates).into(),
             last_error: None.into(),
@@ -507,7 +533,12 @@ impl ClusterDevice {
                 }
             };
             // Only this attachment can change the volume's keys. If one were missing, OSDs would refuse the session.
-            let entered = Opening { holding, keys: Keys::of_volume(&volume, &keyring).unwrap_or_default(), keyring };
+            let entered = Opening {
+                holding,
+                keys: Keys::of_volume(&volume, &keyring).unwrap_or_default(),
+                keyring,
+                backing: None,
+            };
             let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta, &lane, &gates));
             session.throttled_before = left.throttled();
             drop(session);
@@ -572,7 +603,7 @@ mod tests {
         let volume = Some(meta::Volume { id: 4, size: 4096, object_size: 4096, ..meta::Volume::default() });
         let attached = meta::AttachReply { volume, generation: 1, epoch: 9 };
         let holding = Holding::from_reply(&attached, cairn_types::SessionId(1), false).unwrap();
-        let opening = Opening { holding, keys: Keys::default(), keyring: Keyring::default() };
+        let opening = Opening { holding, keys: Keys::default(), keyring: Keyring::default(), backing: None };
         let device =
             ClusterDevice::open(VolumeId(4), opening, meta.watch_map(), meta, Lanes::start(1).unwrap().least_loaded());
         device.session.read().await.volume.grow_to(8192).await.unwrap();

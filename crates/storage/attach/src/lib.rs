@@ -9,6 +9,7 @@
 mod activity;
 mod addresses;
 mod background;
+mod backup_reader;
 mod choice;
 pub mod cluster;
 mod daemon;

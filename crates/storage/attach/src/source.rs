@@ -67,6 +67,14 @@ pub trait AttachedDevice: BlockDevice {
     /// [`SourceError`]; the volume remains usable, and a retry continues the move.
     async fn move_to_pool(&self, request_id: &str) -> Result<bool, SourceError>;
 
+    /// Copies the backup that the volume is being restored from into it. I/O continues meanwhile. Returns whether there was one.
+    ///
+    /// # Errors
+    /// [`SourceError`]; the volume remains usable, and a retry continues the copy.
+    async fn restore(&self, _request_id: &str) -> Result<bool, SourceError> {
+        Ok(false)
+    }
+
     /// Switches to a new data key. The existing data is then re-encrypted by [`Self::move_to_pool`]. Needs an exclusive
     /// attachment.
     ///

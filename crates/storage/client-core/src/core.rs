@@ -1,5 +1,6 @@
 //! The client's state machine: its operations, requests, map and links, and the handlers of each event.
 
+mod backing;
 mod routing;
 mod snapshots;
 mod stall;
@@ -13,6 +14,7 @@ use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData
 use cairn_types::map::{ClusterMap, SnapPhase};
 use cairn_types::{BLOCK_SIZE, Generation, Incarnation, ObjectId, OsdId, SnapId, TraceId};
 
+use self::backing::Fetch;
 pub use self::stall::StallCause;
 use crate::barrier::Barriers;
 use crate::gate::Gate;
@@ -50,6 +52,15 @@ pub enum Output {
     Drained {
         /// The snapshot.
         snapshot: SnapId,
+    },
+    /// Read whole blocks from the volume's backing, for as long as that takes, and call [`Core::handle_fetched`].
+    Fetch {
+        /// Names the fetch in the answer.
+        id: u64,
+        /// First byte.
+        offset: u64,
+        /// At most 4 MiB.
+        len: u64,
     },
     /// An operation has completed. The result has the data of a read, and is empty for a write.
     Done {
@@ -99,6 +110,8 @@ pub struct Core {
     /// Pieces that wait because the maximum number of requests is in flight.
     queued: VecDeque<(OpId, usize, ClientOp)>,
     requests: Requests,
+    /// By the number of the request that found the blocks absent.
+    fetches: BTreeMap<u64, Fetch>,
     outputs: VecDeque<Output>,
     fatal: Option<IoError>,
     seed: u64,
@@ -129,6 +142,7 @@ impl Core {
             held_bytes: 0,
             queued: VecDeque::new(),
             requests: Requests::default(),
+            fetches: BTreeMap::new(),
             outputs: VecDeque::new(),
             fatal,
             seed,
@@ -178,7 +192,7 @@ impl Core {
         }
         let access = match &op {
             Op::Read { .. } | Op::Status { .. } => Access::Read(op.blocks()),
-            Op::Write { .. } | Op::Zero { .. } | Op::CopyUp { .. } => Access::Write(op.blocks()),
+            Op::Write { .. } | Op::Zero { .. } | Op::CopyUp { .. } | Op::CopyIn { .. } => Access::Write(op.blocks()),
             Op::Flush => Access::Barrier,
             Op::LetGo => Access::Last,
         };
@@ -399,7 +413,8 @@ impl Core {
     /// Returns a piece that was read, unless some of its blocks must come from a parent. Those are fetched with a new request.
     fn read_from_parents(&mut self, now: Duration, seq: u64, read: ReadData) -> Option<ReadData> {
         let request = self.requests.get_mut(seq).expect("looked up before");
-        let alone = self.config.parents.is_empty() || self.let_go.is_some_and(|last| request.op > last);
+        let alone = (self.config.parents.is_empty() && self.config.backing_size == 0)
+            || self.let_go.is_some_and(|last| request.op > last);
         if alone || !self.ops[&request.op].reads_parents() {
             return Some(read);
         }
@@ -409,8 +424,8 @@ impl Core {
             None => (read, at),
             Some((whole, start)) => (whole.over(&read, (at - start) / BLOCK_SIZE), start),
         };
-        let Some(parent) = self.config.parents.get(level) else { return Some(read) };
         let base = object.index * u64::from(self.config.object_size) + u64::from(start);
+        let Some(parent) = self.config.parents.get(level) else { return self.read_from_backing(now, seq, read, base) };
         let inside = |index: usize| base + index as u64 * u64::from(BLOCK_SIZE) < parent.size;
         let unknown = |index: &usize| read.blocks[*index] == BlockState::Absent && inside(*index);
         let Some(first) = (0..read.blocks.len()).find(unknown) else { return Some(read) };
@@ -497,12 +512,13 @@ impl Core {
         self.fatal = Some(error);
         self.gate = None;
         self.barriers = Barriers::default();
-        self.outputs.retain(|output| !matches!(output, Output::Send { .. }));
+        self.outputs.retain(|output| !matches!(output, Output::Send { .. } | Output::Fetch { .. }));
         let failed = std::mem::take(&mut self.ops);
         self.outputs.extend(failed.into_keys().map(|op| Output::Done { op, result: Err(error) }));
         self.order.clear();
         self.queued.clear();
         self.requests.clear();
+        self.fetches.clear();
         self.held_bytes = 0;
         let gone = std::mem::take(&mut self.links);
         self.outputs.extend(gone.into_keys().map(|osd| Output::Disconnect { osd }));

@@ -1,6 +1,7 @@
 //! Runs the core against a model cluster that loses, duplicates, reorders and refuses messages. Checks that every write is
 //! executed once and in order, that every read returns an allowed value, and that all operations complete.
 
+mod backing;
 mod encrypted;
 mod sectors;
 
@@ -37,6 +38,7 @@ pub(crate) fn config() -> Config {
         snap_context: SnapId(0),
         view: SnapId::HEAD,
         parents: Vec::new(),
+        backing_size: 0,
         read_only: false,
         max_ops: 16,
         max_bytes: 40_000,
@@ -221,7 +223,7 @@ impl World {
                     self.links.remove(&osd);
                 }
                 Output::Send { to, request } if self.links.get(&to) == Some(&true) => self.requests.push((to, request)),
-                Output::Send { .. } | Output::Drained { .. } => {}
+                Output::Send { .. } | Output::Drained { .. } | Output::Fetch { .. } => {}
                 Output::Done { op, result } => {
                     self.check_done(op.0 as usize - 1, &result.expect("nothing fails for good here"));
                 }
@@ -406,7 +408,7 @@ fn written(op: &Op, at: u64) -> Option<u8> {
     match op {
         Op::Write { data, .. } => Some(data[(at - offset) as usize]),
         Op::Zero { .. } => Some(0),
-        Op::Read { .. } | Op::Flush | Op::LetGo | Op::Status { .. } | Op::CopyUp { .. } => None,
+        Op::Read { .. } | Op::Flush | Op::LetGo | Op::Status { .. } | Op::CopyUp { .. } | Op::CopyIn { .. } => None,
     }
 }
 

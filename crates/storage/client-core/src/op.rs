@@ -69,8 +69,15 @@ pub enum Op {
         /// At most [`MAX_DATA`].
         len: u64,
     },
-    /// Stops reading from the parents, once [`Op::CopyUp`] has copied everything. Completes when all earlier operations have
-    /// completed; from then on this session does not read the parents.
+    /// Writes those blocks of `data` that the volume lacks. `data` is what its backing has there, so its content does not change.
+    CopyIn {
+        /// First byte, at the start of a block.
+        offset: u64,
+        /// Whole blocks, at most [`MAX_DATA`].
+        data: Bytes,
+    },
+    /// Stops reading from the parents and the backing, once [`Op::CopyUp`] or [`Op::CopyIn`] has copied everything.
+    /// Completes when all earlier operations have completed.
     LetGo,
     /// Completes when every earlier write has completed. A completed write is durable, so nothing else is needed.
     Flush,
@@ -85,7 +92,7 @@ impl Op {
             | Self::Zero { offset, len, .. }
             | Self::Status { offset, len, .. }
             | Self::CopyUp { offset, len } => (*offset, *len),
-            Self::Write { offset, data } => (*offset, data.len() as u64),
+            Self::Write { offset, data } | Self::CopyIn { offset, data } => (*offset, data.len() as u64),
             Self::Flush | Self::LetGo => (0, 0),
         }
     }
@@ -93,7 +100,7 @@ impl Op {
     /// Whether it changes the volume.
     #[must_use]
     pub fn is_write(&self) -> bool {
-        matches!(self, Self::Write { .. } | Self::Zero { .. } | Self::CopyUp { .. })
+        matches!(self, Self::Write { .. } | Self::Zero { .. } | Self::CopyUp { .. } | Self::CopyIn { .. })
     }
 
     /// Bytes it keeps in memory until it ends.
@@ -102,7 +109,7 @@ impl Op {
         match self {
             Self::Read { len, .. } | Self::CopyUp { len, .. } => *len,
             Self::Status { len, .. } => len.div_ceil(u64::from(BLOCK_SIZE)),
-            Self::Write { data, .. } => data.len() as u64,
+            Self::Write { data, .. } | Self::CopyIn { data, .. } => data.len() as u64,
             Self::Zero { .. } | Self::Flush | Self::LetGo => 0,
         }
     }
@@ -120,7 +127,8 @@ impl Op {
         if len > limit {
             return Err(IoError::TooLong { len, limit });
         }
-        if offset.checked_add(len).is_none_or(|end| end > size) {
+        let is_misaligned = matches!(self, Self::CopyIn { .. }) && !(offset | len).is_multiple_of(BLOCK_SIZE.into());
+        if offset.checked_add(len).is_none_or(|end| end > size) || is_misaligned {
             return Err(IoError::OutOfRange { offset, len, size });
         }
         if self.is_write() && (config.read_only || config.view != SnapId::HEAD) {
@@ -153,6 +161,9 @@ pub struct Config {
     pub view: SnapId,
     /// The parents of a clone, nearest first. Blocks that the clone lacks are read from them.
     pub parents: Vec<Parent>,
+    /// Below this byte, blocks that the volume and its parents lack are fetched from its *backing*: the backup that it is
+    /// being restored from. 0: it has none.
+    pub backing_size: u64,
     /// The ciphers of the volume and its parents.
     pub ciphers: Ciphers,
     /// Rejects writes without sending them.

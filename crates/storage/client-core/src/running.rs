@@ -60,7 +60,7 @@ impl Running {
 
     /// Whether the current pass reads the parents for blocks that the clone lacks.
     pub(crate) fn reads_parents(&self) -> bool {
-        !matches!((&self.op, self.pass), (Op::Status { parents: false, .. }, _) | (Op::CopyUp { .. }, Pass::Own))
+        !matches!((&self.op, self.pass), (Op::Status { parents: false, .. }, _) | (_, Pass::Own))
     }
 
     /// Its first failure. Pieces that were not sent yet can then be skipped.
@@ -72,7 +72,7 @@ impl Running {
     pub(crate) fn begin(&mut self, config: &Config) -> Step {
         assert_eq!(self.pass, Pass::Waiting, "an operation begins once");
         let (offset, len) = self.op.range();
-        if let Op::CopyUp { .. } = self.op {
+        if let Op::CopyUp { .. } | Op::CopyIn { .. } = self.op {
             self.pass = Pass::Own;
             return self.pieces(states(self.op.blocks(), SnapId(0), config));
         }
@@ -98,6 +98,11 @@ impl Running {
             (Some(error), _) => Step::End(Err(error)),
             (None, Pass::Own) => {
                 self.own = std::mem::take(&mut self.parts);
+                if let Op::CopyIn { data, .. } = &self.op {
+                    let part = |piece: Piece| data.slice(piece.at as usize..piece.at as usize + piece.len as usize);
+                    self.parts = cut(self.op.blocks(), config.object_size).map(part).collect();
+                    return Some(self.main(config));
+                }
                 self.pass = Pass::Edges;
                 // Pieces that the clone has completely are not read.
                 let wanted = self.own.iter().any(|part| part.contains(&ABSENT));
@@ -124,7 +129,7 @@ impl Running {
             Op::Write { offset, data } => writes(whole, merge(*offset, data, &edges), config),
             Op::Zero { offset, len, unmap } => zeroes(*offset, *len, *unmap, &edges, config),
             Op::Status { since, .. } => states(whole, *since, config),
-            Op::CopyUp { .. } => copies(whole, &self.own, &edges, config),
+            Op::CopyUp { .. } | Op::CopyIn { .. } => copies(whole, &self.own, &edges, config),
             Op::Flush | Op::LetGo => Vec::new(),
         };
         self.pieces(pieces)
@@ -223,7 +228,7 @@ fn zeroes(offset: u64, len: u64, unmap: bool, edges: &[Bytes], config: &Config) 
     }
     // A discard in a clone must not expose the parent's data again. That holds even after this session stopped reading the
     // parents: the next attachment may still have them, since it is not known here whether they were released.
-    let unmap = unmap && config.parents.is_empty();
+    let unmap = unmap && config.parents.is_empty() && config.backing_size == 0;
     let zero = |p: Piece| ClientOp::Zero { object: object(&p, config), offset: p.offset, len: p.len, unmap };
     pieces.extend(cut(middle, config.object_size).map(zero));
     pieces

@@ -106,7 +106,7 @@ impl Throttle {
             Op::Flush | Op::LetGo | Op::Status { .. } => return,
             Op::Zero { .. } => (1, 0),
             Op::Read { len, .. } | Op::CopyUp { len, .. } => (1, *len),
-            Op::Write { data, .. } => (1, data.len() as u64),
+            Op::Write { data, .. } | Op::CopyIn { data, .. } => (1, data.len() as u64),
         };
         let depth = self.burst + SLACK;
         self.operations.take(now, depth, operations);

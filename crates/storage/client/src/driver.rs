@@ -25,6 +25,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use uuid::Uuid;
 
 use crate::Options;
+use crate::backing::{Backing, Fetcher};
 use crate::gate::GateDriver;
 use crate::rejections::Rejections;
 use crate::volume::{Shared, Stall};
@@ -58,6 +59,7 @@ enum Event {
     Map,
     MapsEnded,
     Link(OsdId, LinkEvent),
+    Fetched(u64, Option<Bytes>),
     Time,
 }
 
@@ -81,6 +83,7 @@ pub(crate) struct Driver {
     commands: mpsc::Receiver<Command>,
     controls: mpsc::UnboundedReceiver<Control>,
     gate: Option<GateDriver>,
+    fetcher: Option<Fetcher>,
     last_report: Option<JoinHandle<()>>,
     maps: MapWatch,
     meta: Option<MetaClient>,
@@ -122,6 +125,7 @@ impl Driver {
             commands,
             controls,
             gate: None,
+            fetcher: None,
             last_report: None,
             maps,
             credentials: meta.as_ref().map_or_else(cairn_identity::installed, MetaClient::credentials),
@@ -146,11 +150,19 @@ impl Driver {
         self.gate = Some(gate);
     }
 
+    pub(crate) fn set_backing(&mut self, backing: Arc<dyn Backing>) {
+        self.fetcher = Some(Fetcher::new(backing));
+    }
+
     /// Runs until the volume is closed or its last handle is dropped.
     pub(crate) async fn run(mut self) {
         self.apply_map();
         loop {
             self.release_held();
+            if !self.closing.is_empty() {
+                // A backup that cannot be read must not keep the volume open.
+                self.core.abandon_fetches(self.now());
+            }
             self.drain();
             if !self.closing.is_empty() && self.core.is_idle() {
                 break;
@@ -162,6 +174,7 @@ impl Driver {
                 Event::Map => self.apply_map(),
                 Event::MapsEnded => self.maps_live = false,
                 Event::Link(osd, event) => self.handle_link(osd, event),
+                Event::Fetched(id, data) => self.core.handle_fetched(self.now(), id, data),
                 Event::Time => self.core.handle_timeout(self.now()),
             }
         }
@@ -186,6 +199,7 @@ impl Driver {
     async fn next_event(&mut self) -> Event {
         self.set_timer();
         let takes_commands = self.core.can_accept_op() && self.closing.is_empty() && self.held.is_none();
+        let has_backing = self.fetcher.is_some();
         tokio::select! {
             biased;
             changed = self.maps.changed(), if self.maps_live => match changed {
@@ -194,6 +208,7 @@ impl Driver {
             },
             Some(control) = self.controls.recv() => Event::Control(control),
             command = self.commands.recv(), if takes_commands => Event::Command(command),
+            Some((id, data)) = Fetcher::next(self.fetcher.as_mut()), if has_backing => Event::Fetched(id, data),
             () = self.timer.as_mut() => Event::Time,
             (osd, event) = poll_fn(|cx| poll_links(&mut self.links, cx)) => Event::Link(osd, event),
         }
@@ -302,6 +317,10 @@ impl Driver {
             StallCause::NoAnswer(osd) if self.out_of_files => {
                 format!("cannot connect to {osd}: the process has reached its limit of open files")
             }
+            StallCause::Backing => match self.fetcher.as_ref().and_then(Fetcher::last_error) {
+                Some(error) => format!("{cause}: {error}"),
+                None => cause.to_string(),
+            },
             cause => cause.to_string(),
         }
     }
@@ -374,6 +393,9 @@ impl Driver {
                 Output::Connect { osd, addresses } => self.connect(osd, &addresses),
                 Output::Disconnect { osd } => drop(self.links.remove(&osd)),
                 Output::Send { to, request } => self.send(to, &request.into()),
+                Output::Fetch { id, offset, len } => {
+                    self.fetcher.as_mut().expect("the core has a backing").start(self.config.volume, id, offset, len);
+                }
                 Output::Drained { snapshot } => self.spawn_drain_report(snapshot),
                 Output::Done { op, result } => {
                     if let Some(done) = self.waiting.remove(&op) {

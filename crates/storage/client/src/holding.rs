@@ -82,6 +82,19 @@ impl Holding {
     /// # Errors
     /// [`AttachError`].
     pub async fn attach_volume(meta: &MetaClient, claim: &Claim) -> Result<(Self, meta::Volume), AttachError> {
+        Self::attach_as(meta, claim, false).await
+    }
+
+    /// Like [`Holding::attach_volume`], for a volume that is being restored. If the returned volume has a `backup_source`, it
+    /// must be opened with [`crate::Volume::open_with_backing`].
+    ///
+    /// # Errors
+    /// [`AttachError`].
+    pub async fn attach_restoring(meta: &MetaClient, claim: &Claim) -> Result<(Self, meta::Volume), AttachError> {
+        Self::attach_as(meta, claim, true).await
+    }
+
+    async fn attach_as(meta: &MetaClient, claim: &Claim, restoring: bool) -> Result<(Self, meta::Volume), AttachError> {
         let session = new_session();
         let mode = match claim.mode {
             AttachMode::Exclusive => meta::AttachMode::Exclusive,
@@ -99,7 +112,7 @@ impl Holding {
             restores: claim.restores.map_or(0, |snapshot| snapshot.0),
             address: String::new(),
         };
-        let reply = meta.attach(request).await?;
+        let reply = if restoring { meta.attach_restoring(request).await? } else { meta.attach(request).await? };
         let holding = Self::from_reply(&reply, session, claim.mode == AttachMode::ReadOnly)?;
         Ok((holding, reply.volume.unwrap_or_default()))
     }

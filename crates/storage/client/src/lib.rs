@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backing;
 mod driver;
 mod gate;
 mod holding;
@@ -17,6 +18,7 @@ mod rejections;
 mod stopwatch;
 mod volume;
 
+pub use backing::{Backing, BackingError};
 pub use cairn_cipher::{DataKey, KeyId, Keyring};
 pub use cairn_client_core::{ABSENT, DATA, IoError, MAX_DATA, MAX_ZERO, Parent, Timing, ZERO};
 pub use cairn_rpc::{Address, Backoff};

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::driver::{Command, Control, Driver};
 use crate::gate::{self, SnapshotGate};
 use crate::stopwatch::Stopwatch;
-use crate::{Holding, Keys};
+use crate::{Backing, Holding, Keys};
 
 /// Limits and timeouts of an open volume.
 #[derive(Clone, Copy, Debug)]
@@ -121,7 +121,7 @@ impl Volume {
         meta: Option<MetaClient>,
         options: Options,
     ) -> Self {
-        let (volume, driver) = Self::new(holding, keys, maps, meta, options, false);
+        let (volume, driver) = Self::new(holding, keys, maps, meta, options, false, 0);
         tokio::spawn(driver.run());
         volume
     }
@@ -129,7 +129,7 @@ impl Volume {
     /// Like [`Volume::open`], but a request that needs an incompatible OSD waits, and the cause is logged as an error.
     #[must_use]
     pub fn open_waiting(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
-        let (volume, driver) = Self::new(holding, &Keys::default(), maps, meta, options, true);
+        let (volume, driver) = Self::new(holding, &Keys::default(), maps, meta, options, true, 0);
         tokio::spawn(driver.run());
         volume
     }
@@ -150,7 +150,26 @@ impl Volume {
         meta: MetaClient,
         options: Options,
     ) -> (Self, SnapshotGate) {
-        let (volume, mut driver) = Self::new(holding, keys, maps.clone(), Some(meta.clone()), options, true);
+        Self::open_with_backing(holding, keys, None, maps, meta, options)
+    }
+
+    /// Like [`Volume::open_gated_with_keys`]. A volume from [`Holding::attach_restoring`] needs its backing while it has a
+    /// `backup_source`. Reads wait while the backing is unavailable.
+    #[must_use]
+    pub fn open_with_backing(
+        holding: &Holding,
+        keys: &Keys,
+        backing: Option<Arc<dyn Backing>>,
+        maps: MapWatch,
+        meta: MetaClient,
+        options: Options,
+    ) -> (Self, SnapshotGate) {
+        let backing_size = backing.as_ref().map_or(0, |backing| backing.size());
+        let (volume, mut driver) =
+            Self::new(holding, keys, maps.clone(), Some(meta.clone()), options, true, backing_size);
+        if let Some(backing) = backing {
+            driver.set_backing(backing);
+        }
         let (gate, gate_driver) = gate::pair(volume.control.clone(), maps, meta);
         if !holding.read_only {
             driver.set_gate(gate_driver);
@@ -166,6 +185,7 @@ impl Volume {
         meta: Option<MetaClient>,
         options: Options,
         waits_for_compatible_osd: bool,
+        backing_size: u64,
     ) -> (Self, Driver) {
         let config = Config {
             session: holding.session,
@@ -179,6 +199,7 @@ impl Volume {
             read_only: holding.read_only,
             view: holding.view,
             parents: holding.parents.clone(),
+            backing_size,
             ciphers: keys.0.clone(),
             max_ops: options.max_ops,
             max_bytes: options.max_bytes,
@@ -280,6 +301,14 @@ impl Volume {
     /// [`VolumeError`]; any part of the range may or may not have been copied.
     pub async fn copy_up_at(&self, offset: u64, len: u64) -> Result<(), VolumeError> {
         self.run(Op::CopyUp { offset, len }).await.map(|_| ())
+    }
+
+    /// Writes those blocks of `data` that the volume lacks. `data` must be whole blocks that were read from its backing.
+    ///
+    /// # Errors
+    /// [`VolumeError`]; any part of the range may or may not have been copied.
+    pub async fn copy_in_at(&self, offset: u64, data: Bytes) -> Result<(), VolumeError> {
+        self.run(Op::CopyIn { offset, data }).await.map(|_| ())
     }
 
     /// For a clone that has been copied up completely: returns when this session has stopped reading its parents for good.

@@ -65,7 +65,7 @@ fn is_granted(map: &ClusterMap, principal: &Principal, opened: VolumeId, request
             || planted(Bug::AnyGeneration);
     }
     let by_role = match principal.role() {
-        Role::Admin | Role::Backup => true,
+        Role::Admin | Role::Backup | Role::BackupWorker => true,
         Role::CsiController => since.is_some(),
         _ => false,
     };

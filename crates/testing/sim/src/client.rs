@@ -476,6 +476,7 @@ impl ClientHost {
             max_ops: 64,
             max_bytes: 16 << 20,
             max_requests: 64,
+            backing_size: 0,
             ciphers: encryption::ciphers(volume.data_id(), volume.key_id, &volume.parents),
             timing: Timing { resend: Duration::from_secs(2), ..Timing::default() },
         };
@@ -538,6 +539,7 @@ impl ClientHost {
                         }
                     }
                 }
+                Output::Fetch { .. } => unreachable!("these volumes have no backing"),
                 Output::Drained { snapshot } => {
                     bus.stats.sometimes("a snapshot is taken between writes");
                     let Some(volume) = self.volume else { continue };

@@ -117,12 +117,15 @@ fn a_full_pool_alerts_until_space_is_freed() -> Result<()> {
         anyhow::Ok(dd)
     };
     let (mut first, mut second) = (attached("first")?, attached("second")?);
+    // A trend needs a sample of the empty pool.
+    prometheus.expect("cairn:pool_free_bytes:min{pool='small'} > 2^29")?;
     run(&mut first)?;
     cairn(&cluster, "volume detach first")?;
     let mut second = KillOnDrop(second.spawn()?);
     let full = prometheus.expect_firing(&["CairnOSDFull"]).and_then(|()| {
         prometheus.expect("cairn_pool_free_bytes{pool='small'} < 32 * 2^20")?;
-        prometheus.expect("ALERTS{alertname='CairnPoolFillingUp', pool='small'}")
+        // It ends when the pool is full, because the free space no longer falls.
+        prometheus.expect("max_over_time(ALERTS{alertname='CairnPoolFillingUp', pool='small'}[1h])")
     });
     // Also after a failure, because a write that waits for space cannot be interrupted.
     cairn(&cluster, "volume rm first --now")?;

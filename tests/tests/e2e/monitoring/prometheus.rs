@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, capture, until};
@@ -17,6 +18,8 @@ pub(super) struct Prometheus {
     /// The host's metrics endpoint.
     pub(super) target: String,
     address: String,
+    /// Before its first scrape, the cluster's metrics are rightly reported as missing.
+    first_scrape: Instant,
     _process: KillOnDrop,
     _dir: TempDir,
 }
@@ -37,9 +40,9 @@ impl Prometheus {
         command.args(["--config.file=prometheus.yaml", "--storage.tsdb.path=data", "--log.level=warn"]);
         let process = command.arg(format!("--web.listen-address={address}")).current_dir(dir.path()).spawn();
         let _process = KillOnDrop(process.context("cannot start prometheus; install Debian's package")?);
-        let prometheus = Self { target, address, _process, _dir: dir };
-        prometheus.expect("cairn_health_status")?;
-        Ok(prometheus)
+        let prometheus = Self { target, address, first_scrape: Instant::now(), _process, _dir: dir };
+        prometheus.expect("cairn_health_status unless on () ALERTS{alertname='CairnNoClusterMetrics'}")?;
+        Ok(Self { first_scrape: Instant::now(), ..prometheus })
     }
 
     /// The series of an instant query.
@@ -76,9 +79,10 @@ impl Prometheus {
         })
     }
 
-    /// The alerts that have fired at any time.
+    /// The alerts that have fired since the first scrape.
     pub(super) fn ever_fired(&self) -> Result<BTreeSet<String>> {
-        self.alert_names("max_over_time(ALERTS{alertstate='firing'}[1h])")
+        let seconds = self.first_scrape.elapsed().as_secs().max(1);
+        self.alert_names(&format!("max_over_time(ALERTS{{alertstate='firing'}}[{seconds}s])"))
     }
 }
 

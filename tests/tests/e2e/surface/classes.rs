@@ -57,6 +57,7 @@ const ATTRIBUTES_CLASS: &[&str] = &[
     "csi.storage.k8s.io/pvc/name=claim",
 ];
 const SNAPSHOT_CLASS: &[&str] = &[
+    "backupTarget=t",
     "freezeFilesystem=true",
     "freezeFilesystem=false",
     "csi.storage.k8s.io/volumesnapshot/name=snapshot",

@@ -15,6 +15,10 @@ const MAPS: &[&str] = &[".labels"];
 /// Values that are filled or empty depending on timing or placement, as the start of a command and the end of a path.
 /// The key is checked, and its content is not.
 const VOLATILE: &[(&str, &str)] = &[
+    ("backup", ".failures"),
+    ("backup restore", ".manifests"),
+    ("backup restore", ".volume.attachments"),
+    ("backup restore", ".volume.backup_restore"),
     ("gc", ".volumes"),
     ("osd", ".notes"),
     ("osd balance", ".moves"),

@@ -18,7 +18,8 @@ pub(super) fn observe(cluster: &Cluster, commands: &Commands, stored: &Items) ->
     let mut pages = Vec::new();
     let processes = cluster.processes()?;
     for role in commands.with("--metrics VALUE").filter(|role| !NOT_STARTED.contains(role)) {
-        let names = processes.iter().map(|(name, _)| name).filter(|name| name.split('-').next() == Some(role));
+        let names =
+            processes.iter().map(|(name, _)| name).filter(|name| *name == role || name.split('-').next() == Some(role));
         let before = pages.len();
         pages.extend(names.map(|name| (role, name)));
         ensure!(pages.len() > before, "no `{role}` process runs; start one, or add it to NOT_STARTED with the reason");

@@ -143,6 +143,46 @@ const ADMINISTRATION: &str = "
     version
     status";
 
+/// The target `t` and the policy `p` stay, for the class parameters and the metrics.
+const BACKUPS: &str = "
+    backup target add spare $SPARE_BUCKET --key-file keys
+    backup target rm spare
+    backup target add t $BUCKET --key-file keys
+    backup target set t --bandwidth 1Gi
+    backup target sync
+    backup target ls
+    volume create saved --size 4Mi --pool other
+    volume label saved csi.storage.k8s.io/pvc/namespace=shop csi.storage.k8s.io/pvc/name=db
+    backup policy add spare --schedule @yearly --all-volumes --keep-snapshots 1 --paused
+    backup policy rm spare
+    backup policy add p --schedule @yearly --namespace shop --keep 2
+    backup policy set p --keep-snapshots 1 --selector !skip
+    backup policy run p
+    backup policy ls
+    backup create saved --dry-run
+    backup create saved";
+
+const ONE_BACKUP: &str = "
+    backup ls
+    backup info $BACKUP
+    backup hold $BACKUP --dry-run
+    backup hold $BACKUP
+    backup hold $BACKUP --release
+    backup verify --dry-run
+    backup verify
+    backup bucket ls $BUCKET --key-file keys
+    backup bucket export $BUCKET $BACKUP backup.raw --key-file keys
+    backup restore $BACKUP --dry-run
+    backup restore $BACKUP --print
+    backup wait saved-restored-1
+    backup target adopt t $CLUSTER
+    backup rm $BACKUP --dry-run
+    backup rm $BACKUP
+    backup gc --dry-run
+    backup gc
+    backup job ls
+    backup job cancel $JOB";
+
 /// The rotation comes before other credentials are issued, because it would wait for them.
 const SECURITY: &str = "
     security enforce
@@ -318,12 +358,27 @@ impl<'a> Scenario<'a> {
         self.record("gc --dry-run", &gc);
         self.run_server("dashboard --listen 127.0.0.1:0")?;
         self.run_reporting("not a disk", "doctor --storage-only --device .")?;
+        self.backups()?;
         self.run(SECURITY)?;
 
         for step in lines(EXIT_CODES) {
             self.record_exit(step, &output(&mut self.command(step))?)?;
         }
         Ok(())
+    }
+
+    fn backups(&mut self) -> Result<()> {
+        if self.name("backup create").is_none() {
+            return Ok(());
+        }
+        for (variable, name) in [("$BUCKET", "bucket"), ("$SPARE_BUCKET", "spare-bucket")] {
+            self.variables.push((variable, self.cluster.dir().join(name).display().to_string()));
+        }
+        let job = self.run(BACKUPS)?;
+        self.set("$JOB", &job["job"])?;
+        self.set("$BACKUP", &job["backups"][0]["id"])?;
+        self.set("$CLUSTER", &job["backups"][0]["cluster"])?;
+        self.run(ONE_BACKUP).map(drop)
     }
 
     /// Calls `observe` while a volume is attached, so that the metrics of volumes have series.

@@ -1,5 +1,6 @@
 //! The scenarios. Each runs on a new cluster and need not clean up.
 
+mod backup;
 mod chart;
 mod encryption;
 mod maintenance;
@@ -41,4 +42,5 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "security", nodes: 3, installed: true, run: security::security },
     Scenario { name: "reinstall", nodes: 1, installed: true, run: security::reinstall },
     Scenario { name: "monitoring", nodes: 1, installed: true, run: monitoring::monitoring },
+    Scenario { name: "backup", nodes: 1, installed: false, run: backup::backup },
 ];

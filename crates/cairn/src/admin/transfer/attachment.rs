@@ -242,7 +242,7 @@ pub(crate) async fn release_commands(client: &MetaClient, volume: &meta::Volume)
 }
 
 /// Runs `work` until it ends, or until SIGINT or SIGTERM arrives.
-pub(super) async fn unless_interrupted<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
+pub(in crate::admin) async fn unless_interrupted<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::while_("cannot handle signals"))?;
     tokio::select! {
         done = work => Ok(done),
@@ -252,7 +252,7 @@ pub(super) async fn unless_interrupted<T>(work: impl Future<Output = T>) -> Resu
 }
 
 /// A progress bar on standard error, hidden if that is not a terminal.
-pub(super) fn bar(bytes: u64, word: &'static str) -> ProgressBar {
+pub(in crate::admin) fn bar(bytes: u64, word: &'static str) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::with_draw_target(Some(bytes), ProgressDrawTarget::hidden());
     }

@@ -158,9 +158,7 @@ impl Machine {
         let Some(record) = find_record(&ctx.state, request.group.as_ref())? else {
             return Ok(DeleteSnapshotGroupReply { existed: false });
         };
-        for id in &record.snapshots {
-            check_unused(&ctx.state, &referenced_record(&ctx.state, SnapId(*id))?)?;
-        }
+        check_members_unused(&ctx.state, &record)?;
         for id in &record.snapshots {
             let mut snapshot = referenced_record(&ctx.state, SnapId(*id))?;
             self.delete_one(ctx, &mut snapshot)?;
@@ -168,6 +166,15 @@ impl Machine {
         remove(ctx, &record.group.unwrap_or_default());
         Ok(DeleteSnapshotGroupReply { existed: true })
     }
+}
+
+fn check_members_unused(state: &dyn StateRead, record: &SnapshotGroupRecord) -> Outcome<()> {
+    record.snapshots.iter().try_for_each(|id| check_unused(state, &referenced_record(state, SnapId(*id))?))
+}
+
+/// Refuses what a deletion of the group would refuse.
+pub(crate) fn check_deletable(state: &dyn StateRead, group: u64) -> Outcome<()> {
+    check_members_unused(state, &record::load(state, &keys::snapshot_group(group))?.unwrap_or_default())
 }
 
 /// The volumes of a new group, ordered by id. Checks for duplicates, and that their snapshots' names are free.

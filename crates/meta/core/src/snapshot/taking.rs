@@ -55,6 +55,7 @@ impl Source {
         if volume.restoring != 0 {
             return Err(crate::attach::rollback_in_progress(state, &record).into());
         }
+        crate::backups::check_restored(&record)?;
         if record.snapshots.len() >= SNAPSHOTS {
             let message = format!(
                 "{} has {SNAPSHOTS} snapshots, those that are being deleted included",

@@ -1,5 +1,6 @@
 //! Integration tests of the metadata state machine.
 
+mod backups;
 mod cluster;
 mod domains;
 mod encryption;

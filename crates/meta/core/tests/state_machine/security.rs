@@ -25,20 +25,20 @@ fn change(cluster: &mut Cluster, change: Change) -> Result<Answer, CommandError>
     cluster.run(Payload::ChangeSecurity(ChangeSecurityRequest { change: Some(change), ..Default::default() }))
 }
 
-fn enabled() -> Cluster {
+pub(crate) fn enabled() -> Cluster {
     let mut cluster = finalized();
     change(&mut cluster, Change::Enable(root('a'))).unwrap();
     cluster
 }
 
-fn by<T>(cluster: &mut Cluster, principal: &str, act: impl FnOnce(&mut Cluster) -> T) -> T {
+pub(crate) fn by<T>(cluster: &mut Cluster, principal: &str, act: impl FnOnce(&mut Cluster) -> T) -> T {
     cluster.principal = principal.into();
     let result = act(cluster);
     cluster.principal.clear();
     result
 }
 
-fn code<T>(result: Result<T, CommandError>) -> Option<ErrorCode> {
+pub(crate) fn code<T>(result: Result<T, CommandError>) -> Option<ErrorCode> {
     result.err().map(|error| error.code())
 }
 
@@ -62,7 +62,7 @@ fn fence(cluster: &Cluster, id: u64) -> &VolumeFence {
     &cluster.machine.map().volumes[&VolumeId(id)]
 }
 
-fn delete(cluster: &mut Cluster, name: &str) -> Result<Answer, CommandError> {
+pub(crate) fn delete(cluster: &mut Cluster, name: &str) -> Result<Answer, CommandError> {
     cluster.run(Payload::DeleteVolume(DeleteVolumeRequest { mutation: None, volume: volume(name), now: true }))
 }
 

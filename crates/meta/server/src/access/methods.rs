@@ -1,7 +1,7 @@
 //! Which roles may call which method. A method that is not listed is denied to every role.
 
 use cairn_types::security::Role::{
-    self, Admin, ApiServer, Backup, CsiController, Meta, Node, Operator, Osd, Tenant, Viewer,
+    self, Admin, ApiServer, Backup, BackupWorker, CsiController, Meta, Node, Operator, Osd, Tenant, Viewer,
 };
 
 /// Methods that a caller with an expired certificate may call.
@@ -15,11 +15,14 @@ const ADMIN: &[Role] = &[Admin];
 const MEMBERS: &[Role] = &[Meta];
 const OSDS: &[Role] = &[Admin, Osd];
 /// They read the whole cluster's state.
-const READERS: &[Role] = &[Admin, Meta, Osd, Node, CsiController, Operator, Backup, Viewer];
+const READERS: &[Role] = &[Admin, Meta, Osd, Node, CsiController, Operator, Backup, BackupWorker, Viewer];
 /// A tenant's replies hold only what is its own.
-const VOLUME_READERS: &[Role] = &[Admin, Meta, Osd, Node, CsiController, Operator, Backup, Viewer, Tenant];
+const VOLUME_READERS: &[Role] =
+    &[Admin, Meta, Osd, Node, CsiController, Operator, Backup, BackupWorker, Viewer, Tenant];
 const PROVISIONERS: &[Role] = &[Admin, CsiController, Backup, Tenant];
 const ATTACHERS: &[Role] = &[Admin, Node, CsiController, Backup, Tenant];
+const ATTACHERS_AND_WORKERS: &[Role] = &[Admin, Node, CsiController, Backup, BackupWorker, Tenant];
+const GROUP_SNAPSHOTTERS: &[Role] = &[Admin, CsiController, Backup, BackupWorker];
 const ETCD: &[Role] = &[Admin, ApiServer];
 
 /// The roles that may call a gRPC path.
@@ -33,6 +36,12 @@ pub(super) fn roles(path: &str) -> &'static [Role] {
             "Announce" => &[Admin, Meta, Osd, Node, CsiController, Operator, ApiServer],
             "GetUpgradeStatus" => READERS,
             "Finalize" | "AbortFinalize" => ADMIN,
+            _ => &[],
+        },
+        "cairn.meta.v1.Backups" => match method {
+            "GetBackupState" | "GetBackup" | "ListBackups" => READERS,
+            "ChangeBackups" => &[Admin, BackupWorker, CsiController, Node],
+            "AttachRestoring" => &[Admin, BackupWorker, Node],
             _ => &[],
         },
         "cairn.meta.v1.Activity" => match method {
@@ -56,20 +65,22 @@ fn meta(method: &str) -> &'static [Role] {
         "WatchMap" | "ListPools" | "GetVolume" | "ListVolumes" | "GetSnapshot" | "ListSnapshots" => VOLUME_READERS,
         "Health" | "ListPgs" | "ListNodes" | "ListNetworkFences" => READERS,
         "GetVolumeGroup" | "ListVolumeGroups" | "GetSnapshotGroup" | "ListSnapshotGroups" => READERS,
-        "MuteHealth" | "Backup" | "OrderScrub" | "PurgeOrphans" | "ChangePool" => ADMIN,
+        "Backup" => &[Admin, BackupWorker],
+        "MuteHealth" | "OrderScrub" | "PurgeOrphans" | "ChangePool" => ADMIN,
         "CreatePool" => &[Admin, Operator],
         // The service lets readers make a dry run, or a request without a change.
         "ChangePlacement" | "ChangeSettings" | "ScheduleScrubs" => READERS,
         "ChangeMember" => &[Admin, Meta],
         "RegisterOsd" | "ReportOsd" | "ReportDown" | "ChangePgs" | "ReportPurged" | "ReportScrub" => OSDS,
         "CreateVolume" | "ResizeVolume" | "DeleteVolume" | "ChangeVolume" => PROVISIONERS,
-        "CreateSnapshot" | "DeleteSnapshot" => ATTACHERS,
+        "CreateSnapshot" | "DeleteSnapshot" => ATTACHERS_AND_WORKERS,
         "UndeleteVolume" | "PurgeTrash" => &[Admin, Tenant],
         "CreateVolumeGroup" | "ChangeVolumeGroup" | "DeleteVolumeGroup" | "PublishVolume" => &[Admin, CsiController],
-        "CreateSnapshotGroup" | "DeleteSnapshotGroup" => &[Admin, CsiController, Backup],
+        "CreateSnapshotGroup" | "DeleteSnapshotGroup" => GROUP_SNAPSHOTTERS,
         "UnpublishVolume" | "ChangeNetworkFences" => &[Admin, CsiController, Operator],
         "RegisterNode" => &[Admin, Node],
-        "Attach" | "Detach" | "ReportDrained" | "ReleaseParents" | "MoveVolume" | "EnterPool" => ATTACHERS,
+        "Detach" | "ReleaseParents" => ATTACHERS_AND_WORKERS,
+        "Attach" | "ReportDrained" | "MoveVolume" | "EnterPool" => ATTACHERS,
         _ => &[],
     }
 }
@@ -77,8 +88,9 @@ fn meta(method: &str) -> &'static [Role] {
 fn extensions(method: &str) -> &'static [Role] {
     match method {
         "CreateVolumeV2" | "SetSectorSize" | "ListVolumeKeys" => PROVISIONERS,
-        "CreateSnapshotV2" | "RewrapVolumeKeys" | "GetVolumeKeys" => ATTACHERS,
-        "CreateSnapshotGroupV2" => &[Admin, CsiController, Backup],
+        "CreateSnapshotV2" | "GetVolumeKeys" => ATTACHERS_AND_WORKERS,
+        "RewrapVolumeKeys" => ATTACHERS,
+        "CreateSnapshotGroupV2" => GROUP_SNAPSHOTTERS,
         "ReportFreeze" | "RekeyVolume" => ATTACHERS,
         "GrowOsd" => OSDS,
         _ => &[],

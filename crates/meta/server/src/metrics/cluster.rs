@@ -16,7 +16,7 @@ use crate::services::meta::MetaService;
 
 /// The health checks occupy the apply thread, so they run at most this often for metrics.
 const MAX_AGE: Duration = Duration::from_secs(15);
-/// The most volumes that have series. Each has two.
+/// The most volumes that have series. Each has up to three.
 const MAX_VOLUMES: usize = 10_000;
 
 struct Cached {
@@ -67,13 +67,17 @@ async fn current(service: Arc<MetaService>, cache: Cache) -> Option<String> {
 
 async fn compute(service: &MetaService) -> Result<String, CallError> {
     let health = service.all_checks().await?;
-    let summary = service.gateway.read(|machine, _| summary::cluster(machine)).await?;
+    let read = service
+        .gateway
+        .read(|machine, _| (summary::cluster(machine), Vec::from_iter(machine.backup_policies().cloned())));
+    let (summary, policies) = read.await?;
     let text = service.gateway.query_on_thread(false, move |state| {
         let mut volumes = Vec::new();
         let truncated = summary::each_volume(state, MAX_VOLUMES, |volume| volumes.push(VolumeSeries::of(&volume)))?;
         let mut gauges = Gauges::new(ROLE);
         render::health(&mut gauges, &health);
         render::cluster(&mut gauges, &summary, clock::now_s());
+        render::backup_policies(&mut gauges, &policies);
         render::volumes(&mut gauges, &volumes, truncated);
         Ok(gauges.finish())
     });

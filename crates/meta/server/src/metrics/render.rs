@@ -6,7 +6,7 @@ use cairn_meta_core::health::CODES;
 use cairn_meta_core::summary::{OsdSummary, PoolSummary, Summary};
 use cairn_metrics::Gauges;
 use cairn_proto::claim::Claim;
-use cairn_proto::meta::{HealthReply, Volume};
+use cairn_proto::meta::{BackupPolicy, HealthReply, Volume};
 
 pub(super) const ROLE: &str = "meta";
 
@@ -75,16 +75,28 @@ pub(super) fn cluster(gauges: &mut Gauges, summary: &Summary, now_s: u64) {
     gauges.single("moving_bytes", "Estimate of what backfills have yet to copy", summary.moving_bytes);
 }
 
+pub(super) fn backup_policies(gauges: &mut Gauges, policies: &[BackupPolicy]) {
+    let succeeded = |policy: &BackupPolicy| policy.status.as_ref().map_or(0, |status| status.succeeded_at_s);
+    let series = policies.iter().map(|policy| ([&policy.name], succeeded(policy)));
+    let help = "When a run of the policy last ended without a failure; 0: never";
+    gauges.family("backup_policy_last_success_timestamp_seconds", help, ["policy"], series);
+}
+
 /// What the series of one volume need of it.
 pub(super) struct VolumeSeries {
     labels: [String; 4],
     size: u64,
+    last_backup_at_s: u64,
 }
 
 impl VolumeSeries {
     pub(super) fn of(volume: &Volume) -> Self {
         let (namespace, pvc) = Claim::of(&volume.labels).map_or(("", ""), |claim| (claim.namespace, claim.name));
-        Self { labels: [&volume.name, &volume.pool_name, namespace, pvc].map(str::to_owned), size: volume.size }
+        Self {
+            labels: [&volume.name, &volume.pool_name, namespace, pvc].map(str::to_owned),
+            size: volume.size,
+            last_backup_at_s: volume.last_backup_at_s,
+        }
     }
 }
 
@@ -94,5 +106,13 @@ pub(super) fn volumes(gauges: &mut Gauges, volumes: &[VolumeSeries], truncated: 
     gauges.family("volume_info", "A volume, with its pool and its claim; always 1", LABELS, info);
     let sizes = volumes.iter().map(|volume| (volume.labels.each_ref(), volume.size));
     gauges.family("volume_size_bytes", "Size of the volume", LABELS, sizes);
+    let backed_up = volumes.iter().filter(|volume| volume.last_backup_at_s != 0);
+    let times = backed_up.map(|volume| (volume.labels.each_ref(), volume.last_backup_at_s));
+    gauges.family(
+        "volume_last_backup_timestamp_seconds",
+        "When the volume's newest good backup was taken",
+        LABELS,
+        times,
+    );
     gauges.single("volume_info_truncated", "1 if there are more volumes than have series", u8::from(truncated));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_meta_core::{conditions, health, upgrade};
+use cairn_meta_core::{backups, conditions, health, upgrade};
 use cairn_proto::meta::{Condition, HealthCheck, HealthReply, MemberRecord};
 use cairn_proto::meta_raft::GetConditionsRequest;
 use cairn_proto::meta_raft::raft_client::RaftClient;
@@ -24,9 +24,10 @@ impl MetaService {
         reported.extend(reports.daemons.iter().flat_map(|daemon| &daemon.conditions).cloned());
         ours.extend(conditions::checks(&reported));
         let target = reports.target();
-        let checks = self.gateway.read(move |machine, _| {
+        let checks = self.gateway.read(move |machine, state| {
             let mut checks = health::health(machine).checks;
             checks.append(&mut ours);
+            checks.extend(backups::checks(machine, state, clock::now_s()));
             checks.extend(upgrade::checks(machine, &upgrade::survey(machine, &reports, target), target));
             conditions::correct_remedies(&mut checks);
             health::mute(machine, &mut checks, clock::now_s());

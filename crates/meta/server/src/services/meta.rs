@@ -62,7 +62,7 @@ use crate::upgrade::Upgrader;
 const UPDATES: usize = 4;
 /// How long an attach waits for its fence before it reports what is missing. The client retries.
 pub(super) const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
-const RETRY_REMEDY: &str = "retry with the same session and sequence";
+pub(super) const RETRY_REMEDY: &str = "retry with the same session and sequence";
 /// The most PGs or OSDs listed in one message.
 const NAMED: usize = 8;
 /// A watch ends after about this long at a member that has no leader or hangs, so that the client tries another member.

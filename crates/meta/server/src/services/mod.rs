@@ -3,6 +3,7 @@
 
 pub(crate) mod activity;
 mod backup;
+mod backups;
 pub(crate) mod cluster;
 pub(crate) mod errors;
 mod extensions;

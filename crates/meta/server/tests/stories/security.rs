@@ -26,7 +26,7 @@ const METHODS: &str = "
     readers: Meta/Health Meta/ListPgs Meta/ListNodes Meta/ListNetworkFences Meta/GetVolumeGroup Meta/ListVolumeGroups
     readers: Meta/GetSnapshotGroup Meta/ListSnapshotGroups Upgrade/GetUpgradeStatus Security/GetSecurity
     readers: Meta/ChangePlacement Meta/ChangeSettings Meta/ScheduleScrubs
-    admin: Meta/MuteHealth Meta/Backup Meta/OrderScrub Meta/PurgeOrphans Meta/ChangePool Upgrade/Finalize
+    admin: Meta/MuteHealth Meta/OrderScrub Meta/PurgeOrphans Meta/ChangePool Upgrade/Finalize
     admin: Upgrade/AbortFinalize Security/ChangeSecurity Security/ListAuditEvents
     admin: Cluster/MemberAdd Cluster/MemberRemove Cluster/MemberUpdate Cluster/MemberPromote Maintenance/Alarm
     admin: Maintenance/Defragment Maintenance/Hash Maintenance/HashKV Maintenance/Snapshot Maintenance/MoveLeader
@@ -41,13 +41,19 @@ const METHODS: &str = "
     admin tenant: Meta/UndeleteVolume Meta/PurgeTrash Security/GrantAttach
     admin csi-controller: Meta/CreateVolumeGroup Meta/ChangeVolumeGroup Meta/DeleteVolumeGroup Meta/PublishVolume
     admin csi-controller operator: Meta/UnpublishVolume Meta/ChangeNetworkFences
-    admin csi-controller backup: Meta/CreateSnapshotGroup Meta/DeleteSnapshotGroup Extensions/CreateSnapshotGroupV2
+    admin csi-controller backup backup-worker: Meta/CreateSnapshotGroup Meta/DeleteSnapshotGroup
+    admin csi-controller backup backup-worker: Extensions/CreateSnapshotGroupV2
     admin csi-controller backup tenant: Meta/CreateVolume Meta/ResizeVolume Meta/DeleteVolume Meta/ChangeVolume
     admin csi-controller backup tenant: Extensions/CreateVolumeV2 Extensions/SetSectorSize Extensions/ListVolumeKeys
-    admin csi-controller backup tenant node: Meta/Attach Meta/Detach Meta/ReportDrained Meta/ReleaseParents
-    admin csi-controller backup tenant node: Meta/MoveVolume Meta/EnterPool Meta/CreateSnapshot Meta/DeleteSnapshot
-    admin csi-controller backup tenant node: Extensions/CreateSnapshotV2 Extensions/ReportFreeze Extensions/RekeyVolume
-    admin csi-controller backup tenant node: Extensions/GetVolumeKeys Extensions/RewrapVolumeKeys
+    admin csi-controller backup tenant node: Meta/Attach Meta/ReportDrained Meta/MoveVolume Meta/EnterPool
+    admin csi-controller backup tenant node: Extensions/ReportFreeze Extensions/RekeyVolume Extensions/RewrapVolumeKeys
+    admin csi-controller backup tenant node backup-worker: Meta/Detach Meta/ReleaseParents Meta/CreateSnapshot
+    admin csi-controller backup tenant node backup-worker: Meta/DeleteSnapshot Extensions/CreateSnapshotV2
+    admin csi-controller backup tenant node backup-worker: Extensions/GetVolumeKeys
+    readers: Backups/GetBackupState Backups/GetBackup Backups/ListBackups
+    admin backup-worker: Meta/Backup
+    admin backup-worker node: Backups/AttachRestoring
+    admin backup-worker node csi-controller: Backups/ChangeBackups
     admin meta osd node csi-controller operator apiserver: Upgrade/Announce
     admin osd node: Activity/OfferActivity
     readers: Activity/GetActivity

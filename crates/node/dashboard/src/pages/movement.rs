@@ -88,7 +88,8 @@ fn moves(cluster: &Cluster, movement: &Movement, page: Option<usize>) -> Markup 
 }
 
 fn volumes(catalog: &Catalog) -> Markup {
-    let moving: Vec<_> = catalog.all().filter(|volume| !volume.moves_to.is_empty()).collect();
+    let moving: Vec<_> =
+        catalog.all().filter(|volume| !volume.moves_to.is_empty() || volume.backup_source.is_some()).collect();
     html! {
         @if !moving.is_empty() {
             (card("volumes", "Volumes that are being copied", html! {
@@ -97,7 +98,12 @@ fn volumes(catalog: &Catalog) -> Markup {
                     tbody { @for volume in moving.iter().take(MAX_VOLUMES) {
                         tr {
                             td { (parts::volume_link(volume)) }
-                            td { @if is_rekeying(volume) { "new key" } @else { "move to pool " (volume.moves_to) } }
+                            td {
+                                @if let Some(source) = &volume.backup_source {
+                                    @let copied = format::fraction(source.restored_through, source.size);
+                                    "restore from a backup, " (format::percent(copied)) " copied"
+                                } @else if is_rekeying(volume) { "new key" } @else { "move to pool " (volume.moves_to) }
+                            }
                             td.num { (size(volume.size)) }
                         }
                     } }

@@ -68,6 +68,11 @@ fn states(volume: &Volume, live: &Live) -> Markup {
             @if volume.attachments.is_empty() { (badge(Tone::Unknown, "detached")) } @else { (badge(Tone::Ok, "attached")) }
             @if volume.trashed.is_some() { (badge(Tone::Warning, "in the trash")) }
             @if volume.restoring != 0 { (badge(Tone::Warning, format!("rolling back to snapshot id:{}", volume.restoring))) }
+            @if let Some(source) = &volume.backup_source {
+                @let copied = format::percent(format::fraction(source.restored_through, source.size));
+                @let tone = if source.error.is_empty() { Tone::Note } else { Tone::Error };
+                (badge(tone, format!("being restored from backup {}: {copied} copied", source.backup)))
+            }
             @if is_rekeying(volume) {
                 (badge(Tone::Note, "changing its key"))
             } @else if !volume.moves_to.is_empty() {
@@ -108,6 +113,7 @@ fn facts(volume: &Volume, live: &Live) -> Markup {
             (fact("Sector size", format!("{} B", volume.sector_bytes())))
             @if let Some(seconds) = volume.retention_s { (fact("Trash retention", duration(seconds))) }
             @if !volume.owner.is_empty() { (fact("Owner", &volume.owner)) }
+            (fact("Last good backup", age(now_s(), volume.last_backup_at_s)))
             (fact("Created", age(now_s(), volume.created_at_s)))
         }
         @if !volume.labels.is_empty() {
@@ -223,6 +229,7 @@ fn actions(detail: &Detail, commands: &Commands) -> Markup {
             @let (clone, from) = (format!("clone-of-{}", newest.id), format!("id:{}", newest.id));
             (cairn("Clone the newest snapshot", &["volume", "create", &clone, "--from", &from]))
         }
+        @if volume.last_backup_at_s != 0 { (cairn("Back it up now", &["backup", "create", &name])) }
         (cairn("Limit it to 1,000 IOPS", &["volume", "set", &name, "--iops", "1000"]))
         @if parent(volume).is_some() { (cairn("Make it independent of its parents", &["volume", "flatten", &name])) }
         // Kubernetes would not learn of a size that is set behind its back.

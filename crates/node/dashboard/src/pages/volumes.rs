@@ -27,7 +27,7 @@ const MAX_SEARCH_CHARS: usize = 320;
 pub(crate) struct Search {
     #[serde(default)]
     q: String,
-    /// `size`, `iops` or `age`; anything else sorts by claim or name.
+    /// `size`, `iops`, `backup` or `age`; anything else sorts by claim or name.
     #[serde(default)]
     sort: String,
     page: Option<usize>,
@@ -46,7 +46,7 @@ impl Search {
 
 pub(crate) async fn page(State(pages): State<Arc<Pages>>, Query(mut search): Query<Search>) -> Document {
     search.q = search.q.chars().take(MAX_SEARCH_CHARS).collect();
-    if !["size", "iops", "age"].contains(&search.sort.as_str()) {
+    if !["size", "iops", "backup", "age"].contains(&search.sort.as_str()) {
         search.sort = "name".to_owned();
     }
     let live = pages.data.activity.view(Subject::Cluster);
@@ -76,6 +76,7 @@ fn list(catalog: &Catalog, search: &Search, live: &Live, commands: &Commands) ->
     let mut found = catalog.search(&search.q);
     match search.sort.as_str() {
         "size" => found.sort_by_key(|volume| Reverse(volume.size)),
+        "backup" => found.sort_by_key(|volume| volume.last_backup_at_s),
         "age" => found.sort_by_key(|volume| Reverse((volume.created_at_s, volume.id))),
         "iops" => found.sort_by_cached_key(|volume| Reverse(live.volume(volume.id).map(|one| one.rates.iops() as u64))),
         _ => {}
@@ -102,6 +103,7 @@ fn list(catalog: &Catalog, search: &Search, live: &Live, commands: &Commands) ->
                     (search.heading("num", "iops", "IOPS"))
                     th.num.wide { "Throughput" }
                     th.num.wide { "Latency" }
+                    (search.heading("num wide", "backup", "Last backup"))
                     (search.heading("num wide", "age", "Created"))
                 } }
                 tbody { @for volume in &found[pager.range()] { (row(volume, live)) } }
@@ -133,6 +135,7 @@ fn row(volume: &Volume, live: &Live) -> Markup {
                 None if volume.attachments.is_empty() => { td.num.faint { "–" } td.wide {} td.wide {} }
                 found => { (rate_cells(found.map(|one| one.rates))) }
             }
+            td.num.wide.faint[volume.last_backup_at_s == 0] { (age(now_s(), volume.last_backup_at_s)) }
             td.num.wide.faint { (age(now_s(), volume.created_at_s)) }
         }
     }

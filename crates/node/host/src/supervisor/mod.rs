@@ -353,7 +353,9 @@ fn stop_on_signals(shutdown: &CancellationToken) -> Result<(), SuperviseError> {
 async fn wait_for_dependencies(kind: RoleKind, cluster: &Cluster, shared: &SharedState, shutdown: &CancellationToken) {
     let addresses = match kind {
         RoleKind::Meta | RoleKind::Keeper | RoleKind::Relay | RoleKind::Containerd => return,
-        RoleKind::Osd | RoleKind::Attach | RoleKind::Csi | RoleKind::ApiServer => own_members(cluster),
+        RoleKind::Osd | RoleKind::Attach | RoleKind::Csi | RoleKind::Backup | RoleKind::ApiServer => {
+            own_members(cluster)
+        }
         RoleKind::Client | RoleKind::Agent => {
             cluster.orchestrator.iter().map(|orchestrator| orchestrator.api_endpoint().to_string()).collect()
         }

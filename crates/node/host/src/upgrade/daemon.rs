@@ -74,6 +74,7 @@ pub(super) fn all(layout: &Layout, cluster: &Cluster) -> Vec<Daemon> {
             RoleKind::Keeper | RoleKind::Containerd => Kind::Kept,
             RoleKind::Attach => Kind::Attach { socket: layout.socket("attach") },
             RoleKind::Csi => Kind::Unix(layout.socket("csi")),
+            RoleKind::Backup => Kind::Unix(roles::metrics_socket(layout, &role.name)),
             RoleKind::ApiServer => Kind::Tcp(orchestrator?.api_address()),
             RoleKind::Relay => Kind::Tcp(orchestrator?.api_endpoint()),
             RoleKind::Agent => Kind::Tcp(orchestrator?.agent_address()),

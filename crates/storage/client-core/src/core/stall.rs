@@ -35,12 +35,20 @@ pub enum StallCause {
     /// The primary cannot be reached, or has not answered.
     #[error("{0} does not answer")]
     NoAnswer(OsdId),
+    /// A read needs blocks of the backup that the volume is being restored from.
+    #[error("the backup that the volume is being restored from cannot be read")]
+    Backing,
 }
 
 impl Core {
     /// How long the oldest request has waited, and for what.
     #[must_use]
     pub fn stall(&self, now: Duration) -> Option<(Duration, StallCause)> {
+        let fetch = self.fetches.values().map(|fetch| (now.saturating_sub(fetch.since), StallCause::Backing));
+        fetch.chain(self.request_stall(now)).max_by_key(|(waited, _)| *waited)
+    }
+
+    fn request_stall(&self, now: Duration) -> Option<(Duration, StallCause)> {
         let request = self.requests.oldest()?;
         let waited = now.saturating_sub(request.since?);
         let object = request.what.object();

@@ -68,7 +68,7 @@ fn run(core: &mut Core, blocks: &mut Blocks, op: Op) -> Result<Bytes, IoError> {
                 core.handle_reply(now, to, ClientReply { id: request.id, result: Ok(execute(blocks, &request.op)) });
             }
             Output::Done { result, .. } => return result,
-            Output::Disconnect { .. } | Output::Drained { .. } => {}
+            Output::Disconnect { .. } | Output::Drained { .. } | Output::Fetch { .. } => {}
         }
     }
 }

@@ -125,7 +125,7 @@ impl<'a> World<'a> {
         while let Some(output) = self.core.poll_output() {
             match output {
                 Output::Connect { osd, .. } => self.core.handle_link_up(Duration::ZERO, osd),
-                Output::Disconnect { .. } => {}
+                Output::Disconnect { .. } | Output::Fetch { .. } => {}
                 Output::Send { to, request } => {
                     self.check_sent(&request);
                     self.requests.push((to, request));

@@ -93,6 +93,7 @@ impl ClientHost {
             max_ops: 64,
             max_bytes: 16 << 20,
             max_requests: 64,
+            backing_size: 0,
             ciphers: encryption::ciphers(volume, key_id, &parents),
             timing: Timing { resend: Duration::from_secs(2), ..Timing::default() },
         };
